@@ -16,6 +16,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 3 | one budget for all that a request scans and replaces (`state/budget.py`); a full lease takes its own records |
 | 4 | access keys. An entry says for each request who sent it |
 | 5 | Redis commands |
+| 6 | more Redis commands; their work counts in the budget; records of Redis keys cannot be forged |
 
 To add a version, write its line here, raise `VERSION`, and name the requests that need it in `_SINCE`. A change of a
 decision inside `apply` needs a version, but no line in `_SINCE`: every replica applies an entry by the rules of the
@@ -24,15 +25,18 @@ entry's own version. The words of a refusal are such a decision, because session
 
 from __future__ import annotations
 
+from functools import cache
+
 from kvstore import model
 from kvstore.errors import Unavailable
 
-VERSION = 5
+VERSION = 6
 FIRST = 1
 _WITH_LEASES = 2
 WITH_BUDGETS = 3
 WITH_ACCESS = 4
 _WITH_COMMANDS = 5
+WITH_REDIS_GUARDS = 6
 _SINCE: dict[type, int] = {
     model.GrantLease: _WITH_LEASES,
     model.KeepLease: _WITH_LEASES,
@@ -43,9 +47,13 @@ _SINCE: dict[type, int] = {
     model.RemoveAccess: WITH_ACCESS,
     model.AddSecret: WITH_ACCESS,
     model.EndSecret: WITH_ACCESS,
-    model.RunCommands: _WITH_COMMANDS,
 }
-NEWEST_NEED = max(_SINCE.values())
+_COMMANDS_SINCE = dict.fromkeys(
+    b"BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS GETBIT SETBIT LCS PFADD PFCOUNT PFMERGE GEOADD GEODIST GEOHASH GEOPOS "
+    b"GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEOSEARCH GEOSEARCHSTORE".split(),
+    6,
+)
+NEWEST_NEED = max(*_SINCE.values(), *_COMMANDS_SINCE.values())
 """No request needs a newer version than this one."""
 
 
@@ -57,7 +65,16 @@ def needed_by(operation: object) -> int:
         )
     if isinstance(operation, model.Put):
         return _WITH_LEASES if operation.lease else FIRST
+    if isinstance(operation, model.RunCommands):
+        names = [args[0].upper() for block in operation.blocks for args in block.commands]
+        return max([_COMMANDS_SINCE.get(name, _WITH_COMMANDS) for name in names], default=_WITH_COMMANDS)
     return _SINCE.get(type(operation), FIRST)
+
+
+@cache
+def commands_after(version: int) -> frozenset[bytes]:
+    """Return the names of the Redis commands that were added after this version. The first ones are not among them."""
+    return frozenset(name for name, since in _COMMANDS_SINCE.items() if since > version)
 
 
 def check(mutation: model.Mutation, cluster_version: int) -> None:

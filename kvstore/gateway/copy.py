@@ -15,12 +15,15 @@ from operator import itemgetter
 from typing import Any
 
 from kvstore.gateway.requests import Command
-from kvstore.model import WatchedKey, prefix_end
+from kvstore.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
 from kvstore.redis.database import table_id_of
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.view import TOO_MUCH_WORK
 
 # The first pages are small, because most commands stop early.
 _PAGE_MIN, _PAGE_MAX = 64, 4096
+# Four times the budget of a node. More work would not end before the client gives up.
+_STEPS_MAX, _SPENT_BYTES_MAX = 4 * SCANNED_MAX, 4 * SCANNED_BYTES_MAX
 
 Ask = Callable[[int, Command], Any]
 """Runs a command that reads on a database of the store, and returns its reply as hiredis reads it."""
@@ -43,6 +46,7 @@ class Copy:
         self._tables: dict[bytes, WatchedKey] = {}  # id -> the key that it belongs to
         self._listed: dict[bytes, tuple[bytes, int]] = {}  # record key -> record and revision, of keys that were listed
         self._ids = count(1)
+        self._steps = self._spent_bytes = 0
         self.watched: dict[tuple[int, bytes], WatchedKey] = {}
         """The keys that were read, with their revisions."""
         self.requests = 0
@@ -102,6 +106,12 @@ class Copy:
     def new_id(self) -> bytes:
         # The store chooses another one. Here it only has to differ from all others.
         return b"\xff" * 8 + next(self._ids).to_bytes(4, "big")
+
+    def spend(self, steps: int, size_bytes: int = 0) -> None:
+        self._steps += steps
+        self._spent_bytes += size_bytes
+        if self._steps > _STEPS_MAX or self._spent_bytes > _SPENT_BYTES_MAX:
+            raise RequestRefused(f"ERR {TOO_MUCH_WORK}")
 
     # --- reading the store --------------------------------------------------------------------------------------------
 

@@ -33,12 +33,10 @@ from kvstore.gateway.lua import Scripts
 from kvstore.gateway.scripts import Texts
 from kvstore.gateway.steps import Steps
 from kvstore.gateway.store import NO_REVISION, TIMEOUT_S, Store
-from kvstore.model import Block
+from kvstore.model import REDIS_ROOT, Block
 from kvstore.redis.registry import COMMANDS
 from kvstore.system.descriptors import current_limit, shares_of
 
-ROOT = b"redis/"
-"""The keys of all records begin with this."""
 # Clients of the cluster that are kept for the access keys of clients. Each has a few connections.
 _STORES_MAX = 1_000
 # How long a key may stay after it has expired. It is hidden in any case.
@@ -72,7 +70,7 @@ class Gateway:
         self._needs_auth = needs_auth
         self._chance = random.Random()  # noqa: S311  # for pauses, cursors and the commands that choose a member
         self._client = connect(own)
-        self.own = Store(self._client, ROOT, self._chance)
+        self.own = Store(self._client, REDIS_ROOT, self._chance)
         self._stores: dict[Credentials, Store] = {}
         self._steps: dict[Store, Steps] = {}
         self._waits: dict[Store, Watches] = {}
@@ -82,8 +80,8 @@ class Gateway:
         self._scripts = Scripts()
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
-        self.channels = Channels(self._client, ROOT)
-        self.texts = Texts(self._client, ROOT)
+        self.channels = Channels(self._client, REDIS_ROOT)
+        self.texts = Texts(self._client, REDIS_ROOT)
         self.connections: dict[int, Connection] = {}
         self.settings: dict[str, str] = {}
         self.next_id = itertools.count(1).__next__
@@ -181,7 +179,7 @@ class Gateway:
             except BaseException:
                 await client.close()
                 raise
-            store = self._stores.setdefault(credentials, Store(client, ROOT, self._chance))
+            store = self._stores.setdefault(credentials, Store(client, REDIS_ROOT, self._chance))
             if store.client is not client:
                 await client.close()  # another connection was faster
             elif len(self._stores) > _STORES_MAX:

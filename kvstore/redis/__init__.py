@@ -8,7 +8,8 @@ One request runs through these modules:
 1. `run.py` takes the commands of a request, one after the other.
 2. `registry.py` knows each command: its function, how many arguments it takes, and which of them are keys.
 3. The function is in the module of its type: `strings.py`, `hashes.py`, `lists.py`, `sets.py`, `sorted_sets.py`,
-   `streams.py`, or in `keys.py` if it works on keys of every type.
+   `streams.py`, or in `keys.py` if it works on keys of every type. `bits.py` and `hyperloglogs.py` build on strings,
+   and `places.py` on sorted sets.
 4. The function reads and changes keys through `database.py`. A key with many members is a `table.py`.
 5. `view.py` is the interface to the records below.
 6. `reply.py` turns what the function returned into bytes.
@@ -33,4 +34,5 @@ A request names a `root`, by default `redis/`. Below it:
    tells whether a key has changed. WATCH and scripts need this.
 2. A command raises `CommandError` before its first change. So a command that fails changes nothing.
 3. Nothing depends on chance, except on `Shared.random`, which gives the same numbers on all replicas.
+4. A new command needs a new version of the cluster, and a line in `kvstore/versions.py`.
 """

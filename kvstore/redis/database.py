@@ -8,7 +8,7 @@ written once.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from typing import cast
@@ -25,6 +25,11 @@ from kvstore.redis.view import TimeNotCommitted, View
 KEY_NAME_BYTES_MAX = KEY_BYTES_MAX - 300
 # The rest of a record is for the type of the key and its times.
 STRING_BYTES_MAX = VALUE_BYTES_MAX - 64
+# A short command can make a large string, as SETRANGE does. Smaller strings than this take at most some 50 MiB in all
+# commands of a log entry.
+_COUNTED_BYTES_MIN = 512
+# Most commands copy the string that they use. This is one step of work (`View.spend`).
+_COPIED_BYTES_PER_STEP = 128 * 1024
 # Records below the root that belong to no database.
 EXPIRY, GARBAGE, MESSAGES, SETTINGS = b"*expiry/", b"*garbage/", b"*messages", b"*settings"
 
@@ -69,6 +74,7 @@ class Key:
     """A key of any type. A string has `value`, all others have `table`."""
 
     __slots__ = (
+        "counted_bytes",
         "deadline_ms",
         "info",
         "is_changed",
@@ -85,6 +91,7 @@ class Key:
         self.name = name
         self.kind = kind
         self.value = body if isinstance(body, bytes) else b""
+        self.counted_bytes = len(self.value)  # of the value, in the budget of the request
         self.table: Table = body if isinstance(body, Table) else _NO_TABLE
         self.deadline_ms = 0
         self.looked_at_ms = 0
@@ -125,6 +132,7 @@ class Shared:
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
     - `selected`: the database that the next command uses.
+    - `too_new`: the names of commands that the version of the log entry does not have.
     """
 
     __slots__ = (
@@ -138,6 +146,7 @@ class Shared:
         "root",
         "seed",
         "selected",
+        "too_new",
         "view",
         "writes",
     )
@@ -149,6 +158,7 @@ class Shared:
         self.committed_ms = committed_ms
         self.writes = writes
         self.seed = seed
+        self.too_new: Container[bytes] = ()
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.messages: list[tuple[bytes, bytes]] = []
@@ -343,8 +353,11 @@ class Database:
     # --- the ends of commands and requests ----------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Remove the keys that the command has left empty."""
+        """Remove the keys that the command has left empty. Count the large strings that it has used."""
         for key in self._used:
+            if (size_bytes := len(key.value)) >= _COUNTED_BYTES_MIN:
+                self.shared.view.spend(size_bytes // _COPIED_BYTES_PER_STEP, max(0, size_bytes - key.counted_bytes))
+                key.counted_bytes = size_bytes
             if key.is_empty and self._keys.get(key.name) is key:
                 was_there = key.is_stored or key.table.is_changed
                 self.remove(key)

@@ -68,6 +68,12 @@ def decimal_sum(text: bytes, increment: bytes) -> bytes:
     return b"0" if written == "-0" else written.encode()
 
 
+class FixedPoint(float):
+    """A double that Redis writes with up to 17 digits after the point, such as a longitude."""
+
+
 def write_real(number: float) -> bytes:
     """Return a double as text, with the 17 digits that Redis writes."""
+    if isinstance(number, FixedPoint):
+        return (b"%.17f" % number).rstrip(b"0").rstrip(b".")
     return b"%.17g" % number

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from kvstore.redis import (  # noqa: F401  # they add commands
+    bits,
     copies,
     expiry,
     hashes,
+    hyperloglogs,
     keys,
     lists,
     messages,
     objects,
+    places,
     sets,
     sort,
     sorted_set_algebra,
@@ -24,6 +27,7 @@ from kvstore.redis import (  # noqa: F401  # they add commands
     stream_reads,
     streams,
     strings,
+    subsequences,
     waiting,
 )
 from kvstore.redis.database import Shared
@@ -34,11 +38,11 @@ from kvstore.redis.reply import Reply
 _SHOWN_BYTES_MAX = 128
 
 
-def find(args: Args) -> Command:
-    """Return the command that the arguments name. Raises `CommandError` if there is none, or if it takes another number
-    of arguments."""
+def find(args: Args, too_new: Container[bytes] = ()) -> Command:
+    """Return the command that the arguments name. Raises `CommandError` if there is none, if its name is among
+    `too_new`, or if it takes another number of arguments."""
     found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
-    if found is None:
+    if found is None or (too_new and args[0].upper() in too_new):
         shown = b""
         for argument in args[1:]:
             if len(shown) >= _SHOWN_BYTES_MAX:
@@ -55,7 +59,7 @@ def run_one(shared: Shared, args: Args) -> Reply:
     """Run a command on the selected database, and return its reply. An error of the command is a reply as well."""
     database = shared.selected
     try:
-        found = find(args)
+        found = find(args, shared.too_new)
         if found.writes and not shared.writes:
             raise RequestRefused(f"ERR {found.name} writes, and this is a read")
         reply = found.run(database, args[1:])

@@ -13,9 +13,17 @@ from kvstore.redis.times import deadline, is_time_option
 _PAIRS = Keys(1, -1, 2)
 
 
-def _value(db: Database, name: bytes) -> bytes | None:
+def value_of(db: Database, name: bytes) -> bytes | None:
+    """Return the value of a string, or None if there is no such key. Raises `CommandError(WRONGTYPE)`."""
     key = db.find(name, Kind.STRING)
     return None if key is None else key.value
+
+
+def span(first: int, last: int, size: int) -> tuple[int, int]:
+    """Return the places from `first` to `last` in a string as `[start, end)`. Negative numbers count from its end."""
+    start, last = (max(0, place + size if place < 0 else place) for place in (first, last))
+    end = min(size, last + 1)
+    return min(start, end), end
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------
@@ -23,7 +31,7 @@ def _value(db: Database, name: bytes) -> bytes | None:
 
 @command("GET", 2)
 def get(db: Database, args: Args) -> Reply:
-    return _value(db, args[0])
+    return value_of(db, args[0])
 
 
 @command("MGET", -2, ALL)
@@ -34,19 +42,17 @@ def mget(db: Database, args: Args) -> Reply:
 
 @command("STRLEN", 2)
 def strlen(db: Database, args: Args) -> Reply:
-    return len(_value(db, args[0]) or b"")
+    return len(value_of(db, args[0]) or b"")
 
 
 @command("GETRANGE", 4)
 @command("SUBSTR", 4)
 def getrange(db: Database, args: Args) -> Reply:
     first, last = integer(args[1]), integer(args[2])
-    value = _value(db, args[0]) or b""
+    value = value_of(db, args[0]) or b""
     if first < 0 and last < 0 and first > last:
         return b""
-    first = max(0, first + len(value) if first < 0 else first)
-    last = max(0, last + len(value) if last < 0 else last)
-    return value[first : last + 1]
+    return value[slice(*span(first, last, len(value)))]
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -112,7 +118,7 @@ def psetex(db: Database, args: Args) -> Reply:
 
 @command("GETSET", 3, writes=True)
 def getset(db: Database, args: Args) -> Reply:
-    old = _value(db, args[0])
+    old = value_of(db, args[0])
     _set(db, args[0], args[1])
     return old
 
@@ -175,7 +181,7 @@ def _check_pairs(name: str, args: Args) -> None:
 
 @command("APPEND", 3, writes=True)
 def append(db: Database, args: Args) -> Reply:
-    value = (_value(db, args[0]) or b"") + args[1]
+    value = (value_of(db, args[0]) or b"") + args[1]
     if len(value) > STRING_BYTES_MAX:
         raise value_too_long()
     db.make(args[0], Kind.STRING).set_value(value)
@@ -188,7 +194,7 @@ def setrange(db: Database, args: Args) -> Reply:
     at, part = integer(args[1]), args[2]
     if at < 0:
         raise CommandError("ERR offset is out of range")
-    old = _value(db, args[0]) or b""
+    old = value_of(db, args[0]) or b""
     if not part:
         return len(old)
     if at + len(part) > STRING_BYTES_MAX:
@@ -203,7 +209,7 @@ def setrange(db: Database, args: Args) -> Reply:
 
 
 def _add(db: Database, name: bytes, increment: int) -> int:
-    old = _value(db, name)
+    old = value_of(db, name)
     total = (0 if old is None else integer(old)) + increment
     if not INT64_MIN <= total <= INT64_MAX:
         raise CommandError("ERR increment or decrement would overflow")
@@ -237,7 +243,7 @@ def decrby(db: Database, args: Args) -> Reply:
 
 @command("INCRBYFLOAT", 3, writes=True)
 def incrbyfloat(db: Database, args: Args) -> Reply:
-    old = _value(db, args[0])
+    old = value_of(db, args[0])
     total = decimal_sum(b"0" if old is None else old, args[1])
     db.make(args[0], Kind.STRING).set_value(total)
     db.notify("$", "incrbyfloat", args[0])

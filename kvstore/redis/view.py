@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
+TOO_MUCH_WORK = "this needs too much time or memory for one request, and nothing was changed; ask for less at a time"
+
 
 class View(Protocol):
     """The records of the store during one request, with the changes of the request so far."""
@@ -25,6 +27,12 @@ class View(Protocol):
 
     def new_id(self) -> bytes:
         """Return 12 bytes that no earlier call has returned, in this store."""
+
+    def spend(self, steps: int, size_bytes: int = 0) -> None:
+        """Count work and memory that a command needs besides reading records. A step takes about 10 µs.
+
+        If the request has needed too much, this raises an error that ends the whole request.
+        """
 
 
 class TimeNotCommitted(Exception):  # it says what is missing

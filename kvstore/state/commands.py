@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from kvstore import codec, model
+from kvstore import codec, model, versions
 from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers
@@ -21,7 +21,7 @@ from kvstore.redis.errors import RequestRefused
 from kvstore.redis.reply import ReplyTooLarge, encode
 from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
-from kvstore.redis.view import TimeNotCommitted
+from kvstore.redis.view import TOO_MUCH_WORK, TimeNotCommitted
 from kvstore.state.budget import LARGE_BYTES
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
@@ -73,7 +73,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         view.budget.next_request()
         try:
             if not rights.is_admin:
-                _check_rights(rights, request.root, block)
+                _check_rights(rights, request.root, block, versions.commands_after(view.rules))
             answer = _run_block(view, request.root, block, moment)
         except TimeNotCommitted:
             answer = answers.NEEDS_LOG
@@ -112,6 +112,7 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
             return answers.CHANGED
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.lives_from_ms = max(now_ms, moment.now_ms)
+    shared.too_new = versions.commands_after(view.rules)
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
@@ -122,9 +123,10 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     return answer
 
 
-def _check_rights(rights: Rights, root: bytes, block: Block) -> None:
+def _check_rights(rights: Rights, root: bytes, block: Block, too_new: frozenset[bytes]) -> None:
     """Raise `RequestRefused` if the client may not run these commands."""
-    for record in touched(root, block.database, block.commands):
+    commands = [args for args in block.commands if args[0].upper() not in too_new] if too_new else block.commands
+    for record in touched(root, block.database, commands):
         may = rights.writes.hold(record.start, record.end) if record.is_written else True
         if not (may and rights.reads.hold(record.start, record.end)):
             raise RequestRefused(_NO_PERMISSION)
@@ -193,6 +195,15 @@ class _Records:
         # No other block that changes something has this revision.
         self._ids += 1
         return self._revision.to_bytes(8, "big") + self._ids.to_bytes(4, "big")
+
+    def spend(self, steps: int, size_bytes: int = 0) -> None:
+        if self._view.rules < versions.WITH_REDIS_GUARDS:
+            return
+        self._view.budget.begin()
+        try:
+            self._view.budget.count_scanned(steps, size_bytes)
+        except Refused:
+            raise Refused(TOO_MUCH_WORK, code="range_too_large") from None
 
     def finish(self) -> None:
         """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""

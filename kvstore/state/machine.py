@@ -63,7 +63,7 @@ from kvstore.state.layout import FORMAT, M_EPOCHS, M_FORMAT, M_MEMBERS, M_POSITI
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, Records, Retention
 from kvstore.state.prefetch import named_keys
-from kvstore.state.rights import Rights
+from kvstore.state.rights import Rights, could_forge
 from kvstore.state.sessions import POSITION_BITS, TTL_MS, Session, Sessions, expired_answer
 from kvstore.state.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import SENT_BACK
@@ -92,6 +92,9 @@ _OVERLOADED = txn.refused(
 SENT_BACK_PER_ENTRY_MAX = 256
 UNAUTHENTICATED = txn.refused(
     Refused("this request needs a valid access key; the key that it was sent with has ended", code="unauthenticated")
+)
+_ONLY_BY_COMMANDS = txn.refused(
+    Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
 )
 _RETENTION = Retention()
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
@@ -277,6 +280,8 @@ class Machine:
                 session = admitted
             if not rights.is_admin and (denied := _denied(rights, request)) is not None:
                 answer = denied
+            elif rights.has_some_redis_keys and entry.version >= versions.WITH_REDIS_GUARDS and could_forge(request):
+                answer = _ONLY_BY_COMMANDS
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
             elif kind is RunCommands:

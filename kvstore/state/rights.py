@@ -11,6 +11,9 @@
 | runs Redis commands | for each block: to read the keys of its commands, and to write those of commands that write |
 | changes members, access keys or versions, compacts, or hands over the leadership | admin |
 
+The record of a large Redis key names the records of its members. A made-up record could name the members of another
+key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`).
+
 An admin key may do everything, because it could give itself any right. `leases.py` decides who may use a lease.
 
 These rules, and the words of the refusals, are a part of the replicated state (`versions.py`).
@@ -23,6 +26,7 @@ from bisect import bisect_right
 from kvstore.errors import Refused
 from kvstore.model import (
     ANYBODY,
+    REDIS_ROOT,
     AccessKey,
     Add,
     CloseSession,
@@ -87,7 +91,7 @@ class Prefixes:
 class Rights:
     """The rights of one access key. `number` is that of the key, and `name` is how refusals call it."""
 
-    __slots__ = ("is_admin", "name", "number", "reads", "writes")
+    __slots__ = ("has_some_redis_keys", "is_admin", "name", "number", "reads", "writes")
 
     def __init__(self, key: AccessKey) -> None:
         self.number = key.number
@@ -95,6 +99,8 @@ class Rights:
         self.is_admin = key.admin
         self.reads = Prefixes((b"",) if key.admin else key.read)
         self.writes = Prefixes((b"",) if key.admin else key.write)
+        has_all = self.writes.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
+        self.has_some_redis_keys = not has_all and any(map(_is_redis_key, key.write))
 
     def owns(self, owner: int) -> bool:
         """Return True if the key may use the leases of the key with the number `owner`."""
@@ -167,6 +173,19 @@ class Rights:
 
 EVERYTHING = Rights(AccessKey("", 0, (), (), True))
 """The rights of every client while there is no access key, and of the node itself."""
+
+
+def could_forge(request: object) -> bool:
+    """Return whether a request writes the record of a Redis key with bytes that its client has chosen."""
+    if isinstance(request, Txn):
+        return any(map(could_forge, (*request.success, *request.failure)))
+    if isinstance(request, RunCommands):
+        return _is_redis_key(request.root)
+    return isinstance(request, Put) and _is_redis_key(request.key)
+
+
+def _is_redis_key(key: bytes) -> bool:
+    return key.startswith(REDIS_ROOT) and key.removeprefix(REDIS_ROOT)[:1].isdigit()
 
 
 def _shown(key: bytes) -> str:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from random import Random
 
 from tests.redis.fakes import Store
 from tests.redis.real import Redis, now_ms, redis_server
@@ -57,3 +58,18 @@ class Both:
 def both(directory: Path) -> Iterator[Both]:
     with redis_server(directory) as redis:
         yield Both(redis)
+
+
+def random_commands(chance: Random, forms: Sequence[str], words: Mapping[str, str]) -> Iterator[list[bytes]]:
+    """Yield commands without end, such as `GET a` for the form `GET key` and the words `{"key": "a|b"}`.
+
+    A choice may have several words, which are replaced in turn, or none. A few commands lack their last argument.
+    """
+
+    def filled(form: str) -> Iterator[bytes]:
+        for word in form.split():
+            yield from filled(chance.choice(words[word].split("|"))) if word in words else [word.encode()]
+
+    while True:
+        args = list(filled(chance.choice(forms)))
+        yield args[:-1] if chance.random() < 0.03 else args

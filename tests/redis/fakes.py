@@ -49,6 +49,9 @@ class FakeView:
         self._ids += 1
         return self._ids.to_bytes(12, "big")
 
+    def spend(self, steps: int, size_bytes: int = 0) -> None:
+        assert min(steps, size_bytes) >= 0
+
 
 class Store:
     """One database. `now_ms` is the time of the next request."""

@@ -14,7 +14,15 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from kvstore.model import COMMANDS_MAX, REPLACED_BYTES_MAX, REPLACED_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX
+from kvstore.model import (
+    COMMANDS_MAX,
+    REPLACED_BYTES_MAX,
+    REPLACED_MAX,
+    REQUEST_BYTES_MAX,
+    SCANNED_BYTES_MAX,
+    SCANNED_MAX,
+    VALUE_BYTES_MAX,
+)
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from tests.cluster.harness import ROOT
 from tests.fakes.gateway import OwnGateway, RedisClient
@@ -27,6 +35,8 @@ _ARGUMENTS_MAX = 4  # of a subcommand, until the gateway says something else tha
 
 DIFFERS: Final = {
     "BGREWRITEAOF BGSAVE SAVE": "They do nothing: each write is on the disks of most nodes before it is answered",
+    "BITFIELD SETBIT": f"A string has at most {8 * STRING_BYTES_MAX:,} bits. Each change writes the whole string to "
+    "the disks, so divide a large bitmap among several keys",
     "CLIENT": "It knows the clients of this gateway",
     "COMMAND": "DOCS returns nothing",
     "CONFIG": "Only `notify-keyspace-events` can be changed. Other settings are fixed, or have no effect",
@@ -34,6 +44,8 @@ DIFFERS: Final = {
     "EVAL EVALSHA EVAL_RO EVALSHA_RO": "A script may take 4 seconds and 64 MiB. If it lists keys, it may miss those "
     "that are made at the same moment",
     "FLUSHALL FLUSHDB": "A large database is deleted in several steps, not at one moment",
+    "GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEOSEARCH GEOSEARCHSTORE": "Without ASC or DESC, "
+    "the order may be another one. STOREDIST may differ in the last digits",
     "HINCRBYFLOAT INCRBYFLOAT": "Results have up to 17 decimals, and Redis rounds them to 64 bits. "
     "Hexadecimal numbers are refused",
     "HRANDFIELD SPOP SRANDMEMBER ZRANDMEMBER": "If a key has more than 1,000 members, some are chosen more often than "
@@ -45,6 +57,8 @@ DIFFERS: Final = {
     "MEMORY": "USAGE returns about how much a node needs on its disk",
     "MULTI": "CONFIG, SCRIPT, SUBSCRIBE and its like cannot be part of a transaction",
     "OBJECT": "ENCODING names the form that Redis would choose for the size of the key. IDLETIME is always 0",
+    "PFADD PFCOUNT PFMERGE": "The counts are the same, and Redis can read the values. From about 100 elements on, a "
+    "value has 12 KiB",
     "PUBLISH": "It returns the number of subscribers at this gateway. The message reaches those of all gateways",
     "PUBSUB": "It knows the subscribers of this gateway",
     "RANDOMKEY": "It chooses one of the first 1,000 keys",
@@ -64,15 +78,12 @@ MISSING: Final = {
     "ASKING CLUSTER FAILOVER PSYNC READONLY READWRITE REPLCONF REPLICAOF RESTORE-ASKING SLAVEOF SPUBLISH SSUBSCRIBE "
     "SUNSUBSCRIBE SYNC": "They belong to Redis Cluster, or to replicas of Redis. The nodes of kvstore copy all data by "
     "themselves",
-    "BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS GETBIT SETBIT GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUS_RO "
-    "GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEOSEARCH GEOSEARCHSTORE PFADD PFCOUNT PFDEBUG PFMERGE PFSELFTEST": "Bits, "
-    "places on a map, and HyperLogLogs: none of the libraries that we have tried needs them",
-    "DEBUG LATENCY LOLWUT MONITOR SHUTDOWN SLOWLOG": "They look into a single server. A cluster has [alarms and "
-    "metrics](operations.md#alarms)",
+    "DEBUG LATENCY LOLWUT MONITOR PFDEBUG PFSELFTEST SHUTDOWN SLOWLOG": "They look into a single server. A cluster has "
+    "[alarms and metrics](operations.md#alarms)",
     "DUMP MIGRATE RESTORE": "They use the form in which Redis holds keys in its memory. `kvstore redis import` copies "
     "keys, and `kvstore backup` saves them",
     "FCALL FCALL_RO MODULE": "Modules and functions run inside Redis. Scripts (EVAL) can do the same as functions",
-    "LCS SWAPDB": "One call could hold up all other requests",
+    "SWAPDB": "One call could hold up all other requests",
 }
 """Why commands are not there."""
 
@@ -175,6 +186,8 @@ def limits() -> str:
         "a command, or a whole transaction": f"{REQUEST_BYTES_MAX >> 10:,} KiB, and {COMMANDS_MAX:,} commands",
         "what a command, a transaction or a script writes and deletes": f"{changed}. Each member of a large key is a "
         "record. In a sorted set, it is two",
+        "the work of a command or transaction that writes": f"about a second: {SCANNED_MAX:,} members that it reads, "
+        f"or {SCANNED_BYTES_MAX >> 20} MiB of strings that it reads or makes",
     }
     return _table("", "at most", rows.items())
 

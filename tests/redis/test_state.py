@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
-from kvstore import codec, limits, model
+from kvstore import codec, limits, model, versions
 from kvstore.errors import Refused
 from kvstore.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import STRING_BYTES_MAX
+from kvstore.redis.registry import COMMANDS
 from kvstore.state.access import NODE
 from kvstore.state.machine import SILENCE_MS
 from tests.state_model import Call
@@ -289,3 +290,43 @@ def test_scripts_without_keys_need_no_right() -> None:
     assert node.look(block("_RECORDS"))[0].startswith(b"*1\r\n:")
     (reply,) = node.look(block("PING", watched=(WatchedKey(0, b"order:1", 0),)))
     assert reply.startswith(answers.REFUSED + b"NOPERM")
+
+
+def test_an_entry_of_an_older_version_does_not_know_newer_commands() -> None:
+    """Replicas with the older program have answered so, and have changed nothing."""
+    node, request = Node(), RunCommands(ROOT, (block("setbit a 1 1", "EXISTS a"),))
+    assert node.do(request, version=5).answers == (
+        b"-ERR unknown command 'setbit', with args beginning with: 'a' '1' '1' \r\n:0\r\n",
+    )
+    assert versions.needed_by(request) == 6
+    assert node.do(request, version=6).answers == (b":0\r\n:1\r\n",)
+
+
+def test_each_new_command_has_a_version() -> None:
+    assert len(COMMANDS.keys() - versions.commands_after(5)) == 172, "add the command to kvstore/versions.py"
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["SETRANGE k{} 1000000 x", "SETBIT k{} 8000000 1", "COPY large k{}", "COPY large k{} DB 1", "BITOP NOT k large"],
+)
+def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command: str) -> None:
+    node = Node()
+    node.run(block("SETRANGE large 1000000 x"))
+    (answer,) = node.run(block(*[command.format(number) for number in range(300)]))
+    assert answer.startswith(answers.REFUSED + b"ERR this needs too much time or memory")
+    assert node.machine.revision == 1
+
+
+def test_an_access_key_for_some_redis_keys_cannot_forge_their_records() -> None:
+    """With the record of another key, it could read and change the members of that key."""
+    node = Node()
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    own = (b"redis/0/user:", b"own/")
+    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    put = Put(b"redis/0/user:1", b"made up")
+    for request in (put, model.Txn(failure=(put,)), RunCommands(b"redis/0/user:", (block("SET a 1"),))):
+        assert node.do(request).code == "access_denied"
+    node.apply(Put(b"own/1", b""), RunCommands(ROOT, (block("SET user:2 1"),)))
+    node.do(put, version=5)
+    assert node.machine.revision == 3

@@ -80,7 +80,7 @@ def commands(words: list[str]) -> list[click.Command]:
     for name in names.get(words[1], [words[1]]):
         command = group.get_command(click.Context(group), name)
         assert command is not None, f"there is no command {' '.join(words)}"
-        if isinstance(command, click.Group):
+        if isinstance(command, click.Group) and not command.invoke_without_command:
             command = command.get_command(click.Context(command), words[2])
             assert command is not None, f"there is no command {' '.join(words)}"
         found.append(command)
@@ -98,6 +98,7 @@ def texts() -> Iterator[tuple[str, str]]:
     settings = {path.stem: path.read_text() for path in UNITS.glob("*.env")}
     for name, program in (
         ("node", "kvstore serve"),
+        ("redis", "kvstore redis"),
         *((name, f"-m services {name}") for name in ("users", "orders", "worker")),
     ):
         yield (

@@ -11,7 +11,7 @@ from random import Random
 
 from kvstore import Client
 from kvstore.errors import KvError
-from kvstore.gateway.gateway import ROOT
+from kvstore.model import REDIS_ROOT
 from tests.checkers.history import History
 from tests.checkers.redis_records import check_records, leftovers
 from tests.checkers.verdict import Inconsistent
@@ -84,14 +84,14 @@ class RedisExpiryWorkload:
                     pass
             except _FAILED as error:
                 raise Unexpected(f"the chores fail: {error}") from error
-            self._records = {record.key: record.value async for record in kv.scan(prefix=ROOT)}
-            if not leftovers(self._records, ROOT) or self.history.now_s() > until_s:
+            self._records = {record.key: record.value async for record in kv.scan(prefix=REDIS_ROOT)}
+            if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > until_s:
                 return
             await asyncio.sleep(0.1)
 
     def check(self) -> None:
-        if left := leftovers(self._records, ROOT):
+        if left := leftovers(self._records, REDIS_ROOT):
             raise Inconsistent(
                 "redis_leftovers", f"after {GONE_WITHIN_S} s without faults, these are still there: {left}"
             )
-        check_records(self._records, ROOT)
+        check_records(self._records, REDIS_ROOT)

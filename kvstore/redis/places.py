@@ -1,0 +1,262 @@
+"""The GEO commands. A place is a member of a sorted set, and its score is its geohash (`earth.py`)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from kvstore.redis import earth
+from kvstore.redis.database import Database, Key, Kind
+from kvstore.redis.earth import Point, distance_m
+from kvstore.redis.errors import CommandError, syntax_error
+from kvstore.redis.numbers import FixedPoint, integer
+from kvstore.redis.registry import TWO, Args, Keys, command
+from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.scores import SCORE, pack, read_score, scan, score_of, store, unpack
+from kvstore.redis.sorted_sets import zadd
+
+_UNITS_M = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
+_DETAILS = (b"WITHDIST", b"WITHHASH", b"WITHCOORD")
+# The options of searches, and how many values each has.
+_OPTIONS = {**dict.fromkeys((*_DETAILS, b"ANY", b"ASC", b"DESC"), 0), b"COUNT": 1}
+_RADIUS_OPTIONS = {**_OPTIONS, b"STORE": 1, b"STOREDIST": 1}
+_SEARCH_OPTIONS = {**_OPTIONS, b"FROMMEMBER": 1, b"FROMLONLAT": 2, b"BYRADIUS": 2, b"BYBOX": 3}
+_EXCLUDING = ({b"FROMMEMBER", b"FROMLONLAT"}, {b"BYRADIUS", b"BYBOX"})
+# Steps of work (`View.spend`) to find where a range of geohashes begins.
+_STEPS_PER_RANGE = 5
+
+
+def _read_point(args: Args) -> Point:
+    longitude, latitude = map(read_score, args)
+    if abs(longitude) > earth.LONGITUDE_MAX or abs(latitude) > earth.LATITUDE_MAX:
+        raise CommandError(f"ERR invalid longitude,latitude pair {longitude:f},{latitude:f}")
+    return Point(longitude, latitude)
+
+
+def _read_unit_m(text: bytes) -> float:
+    if text.upper() not in _UNITS_M:
+        raise CommandError("ERR unsupported unit provided. please use M, KM, FT, MI")
+    return _UNITS_M[text.upper()]
+
+
+def _point_of(key: Key | None, member: bytes) -> Point | None:
+    score = score_of(key, member)
+    return None if score is None else earth.point_of(int(score) if math.isfinite(score) else 0)
+
+
+# --- single places ----------------------------------------------------------------------------------------------------
+
+
+@command("GEOADD", -5, writes=True)
+def geoadd(db: Database, args: Args) -> Reply:
+    options = list(takewhile({b"NX", b"XX", b"CH"}.__contains__, map(bytes.upper, args[1:])))
+    places = args[1 + len(options) :]
+    if len(places) % 3 or (b"NX" in options and b"XX" in options):
+        raise syntax_error()
+    scored: list[bytes] = []
+    for at in range(0, len(places), 3):
+        scored += (b"%d" % earth.geohash(_read_point(places[at : at + 2])), places[at + 2])
+    return zadd(db, [args[0], *options, *scored])
+
+
+def _points(db: Database, args: Args) -> list[Point | None]:
+    """Return the points of members. `args` are a key and the members."""
+    key = db.find(args[0], Kind.SORTED_SET)
+    db.shared.view.spend(len(args) - 1)
+    return [_point_of(key, member) for member in args[1:]]
+
+
+@command("GEOPOS", -2)
+def geopos(db: Database, args: Args) -> Reply:
+    return [NO_LIST if point is None else list(map(FixedPoint, point)) for point in _points(db, args)]
+
+
+@command("GEOHASH", -2)
+def geohash(db: Database, args: Args) -> Reply:
+    return [None if point is None else earth.geohash_text(point) for point in _points(db, args)]
+
+
+@command("GEODIST", -4)
+def geodist(db: Database, args: Args) -> Reply:
+    if len(args) > 4:
+        raise syntax_error()
+    unit_m = _read_unit_m(args[3]) if len(args) == 4 else 1.0
+    one, other = _points(db, args[:3])
+    return None if one is None or other is None else b"%.4f" % (distance_m(one, other) / unit_m)
+
+
+# --- searches ---------------------------------------------------------------------------------------------------------
+
+
+class _Found(NamedTuple):
+    member: bytes
+    distance: float  # in the unit of the search
+    score: float
+    point: Point
+
+
+class _Search(Struct):
+    """A search in a circle or a box. `east_m` and `north_m` say how far it reaches from its centre."""
+
+    key: Key | None
+    target: bytes | None = None
+    options: set[bytes] = set()  # msgspec copies it
+    centre: Point = Point(0, 0)
+    east_m: float = 0
+    north_m: float = 0
+    unit_m: float = 1
+    count: int | None = None
+    order: bytes = b""
+    stores_distances: bool = False
+
+    def take(self, option: bytes, values: Args) -> None:
+        """Note an option. Raises `CommandError`."""
+        self.options.add(option)
+        if any(pair <= self.options for pair in _EXCLUDING):
+            raise syntax_error()
+        if option == b"FROMLONLAT":
+            self.centre = _read_point(values)
+        elif option == b"FROMMEMBER" and self.key is not None:
+            if (centre := _point_of(self.key, values[0])) is None:
+                raise CommandError("ERR could not decode requested zset member")
+            self.centre = centre
+        elif option == b"BYRADIUS":
+            radius = read_score(values[0], "ERR need numeric radius")
+            self._reach(radius, radius, values[1], "radius")
+        elif option == b"BYBOX":
+            width, height = map(read_score, values, ("ERR need numeric width", "ERR need numeric height"))
+            self._reach(width / 2, height / 2, values[2], "height or width")
+        elif option == b"COUNT":
+            self.count = integer(values[0])
+            if self.count <= 0:
+                raise CommandError("ERR COUNT must be > 0")
+        elif option in (b"ASC", b"DESC"):
+            self.order = option
+        elif option in (b"STORE", b"STOREDIST"):
+            self.target = values[0] if values else self.target
+            self.stores_distances = option == b"STOREDIST"
+
+    def _reach(self, east: float, north: float, unit: bytes, name: str) -> None:
+        if east < 0 or north < 0:
+            raise CommandError(f"ERR {name} cannot be negative")
+        self.unit_m = _read_unit_m(unit)
+        self.east_m, self.north_m = east * self.unit_m, north * self.unit_m
+
+    def take_all(self, args: Args, known: dict[bytes, int], name: str) -> None:
+        """Note the options in `args`. Raises `CommandError`, whose text may have the `name` of the command."""
+        for option, values in _options(args, known):
+            self.take(option, values)
+        if self.target is not None and not self.options.isdisjoint(_DETAILS):
+            raise CommandError(f"ERR {name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+
+    def run(self, db: Database, event: str) -> Reply:
+        """Return the places. If there is a target, store them there with this event, and return their number."""
+        if b"ANY" in self.options and self.count is None:
+            raise CommandError("ERR the ANY argument requires COUNT argument")
+        found = list(islice(self._inside(db), self.count if b"ANY" in self.options else None))
+        if self.order or (self.count and b"ANY" not in self.options):
+            found.sort(key=lambda place: place.distance, reverse=self.order == b"DESC")
+        found = found[: self.count]
+        if self.target is None:
+            return [self._shown(place) for place in found]
+        scored = [(place.member, pack(place.distance if self.stores_distances else place.score)) for place in found]
+        return store(db, self.target, scored, event)
+
+    def _inside(self, db: Database) -> Iterator[_Found]:
+        if self.key is None:
+            return
+        spend, centre, is_box = db.shared.view.spend, self.centre, b"BYBOX" in self.options
+        for start, end in earth.ranges_around(centre, self.east_m, self.north_m):
+            spend(_STEPS_PER_RANGE)
+            for member, packed in scan(self.key, SCORE + pack(start), SCORE + pack(end)):
+                spend(1)
+                score = unpack(packed)
+                point = earth.point_of(int(score))
+                away_m = distance_m(centre, point)
+                if self._box_holds(point) if is_box else away_m <= self.east_m:
+                    yield _Found(member, away_m / self.unit_m, score, point)
+
+    def _box_holds(self, point: Point) -> bool:
+        corner = Point(self.centre.longitude, point.latitude)
+        return distance_m(self.centre, corner) <= self.north_m and distance_m(corner, point) <= self.east_m
+
+    def _shown(self, place: _Found) -> Reply:
+        if self.options.isdisjoint(_DETAILS):
+            return place.member
+        details = (b"%.4f" % place.distance, int(place.score), list(map(FixedPoint, place.point)))
+        return [place.member, *[one for option, one in zip(_DETAILS, details, strict=True) if option in self.options]]
+
+
+def _options(args: Args, known: dict[bytes, int]) -> Iterator[tuple[bytes, Args]]:
+    """Yield each option with its values. Raises `CommandError`."""
+    words = iter(args)
+    for option in map(bytes.upper, words):
+        values = list(islice(words, known.get(option, 0)))
+        if len(values) != known.get(option):
+            raise syntax_error()
+        yield option, values
+
+
+@command("GEOSEARCH", -7)
+def geosearch(db: Database, args: Args) -> Reply:
+    return _search(db, args, None, _SEARCH_OPTIONS, "GEOSEARCH")
+
+
+@command("GEOSEARCHSTORE", -8, TWO, writes=True)
+def geosearchstore(db: Database, args: Args) -> Reply:
+    return _search(db, args[1:], args[0], {**_SEARCH_OPTIONS, b"STOREDIST": 0}, "GEOSEARCHSTORE")
+
+
+def _search(db: Database, args: Args, target: bytes | None, known: dict[bytes, int], name: str) -> Reply:
+    search = _Search(db.find(args[0], Kind.SORTED_SET), target)
+    search.take_all(args[1:], known, name)
+    for pair, names in zip(_EXCLUDING, ("FROMMEMBER or FROMLONLAT", "BYRADIUS and BYBOX"), strict=True):
+        if search.options.isdisjoint(pair):
+            raise CommandError(f"ERR exactly one of {names} can be specified for {name}")
+    return search.run(db, "geosearchstore")
+
+
+# --- GEORADIUS and its like: the older spelling of a search in a circle -----------------------------------------------
+
+
+def _target(options_at: int, args: Args) -> Args:
+    """Return the key that the command stores its result in, if there is one."""
+    try:
+        options = list(_options(args[options_at:], _RADIUS_OPTIONS))
+    except CommandError:  # the command fails in the same way
+        return []
+    return [values[0] for option, values in options if option.startswith(b"STORE")][-1:]
+
+
+@command("GEORADIUS", -6, Keys(1, 1, other=partial(_target, 6)), writes=True)
+def georadius(db: Database, args: Args) -> Reply:
+    return _radius(db, args, b"FROMLONLAT", _RADIUS_OPTIONS)
+
+
+@command("GEORADIUS_RO", -6)
+def georadius_ro(db: Database, args: Args) -> Reply:
+    return _radius(db, args, b"FROMLONLAT", _OPTIONS)
+
+
+@command("GEORADIUSBYMEMBER", -5, Keys(1, 1, other=partial(_target, 5)), writes=True)
+def georadiusbymember(db: Database, args: Args) -> Reply:
+    return _radius(db, args, b"FROMMEMBER", _RADIUS_OPTIONS)
+
+
+@command("GEORADIUSBYMEMBER_RO", -5)
+def georadiusbymember_ro(db: Database, args: Args) -> Reply:
+    return _radius(db, args, b"FROMMEMBER", _OPTIONS)
+
+
+def _radius(db: Database, args: Args, origin: bytes, known: dict[bytes, int]) -> Reply:
+    search, at = _Search(db.find(args[0], Kind.SORTED_SET)), 1 + _SEARCH_OPTIONS[origin]
+    if search.key is not None or origin == b"FROMLONLAT":  # otherwise Redis does not look at the radius
+        search.take(origin, args[1:at])
+        search.take(b"BYRADIUS", args[at : at + 2])
+    search.take_all(args[at + 2 :], known, "STORE option in GEORADIUS")
+    return search.run(db, "georadiusstore")
