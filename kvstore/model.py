@@ -417,10 +417,6 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     seed: int = 0
 
 
-REDIS_ROOT = b"redis/"
-"""The `root` that gateways use."""
-
-
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):
     """Run Redis commands on the records whose keys begin with `root`. The blocks may come from different clients:
     whatever happens to one of them does not affect the others."""

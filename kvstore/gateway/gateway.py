@@ -33,7 +33,8 @@ from kvstore.gateway.lua import Scripts
 from kvstore.gateway.scripts import Texts
 from kvstore.gateway.steps import Steps
 from kvstore.gateway.store import NO_REVISION, TIMEOUT_S, Store
-from kvstore.model import REDIS_ROOT, Block
+from kvstore.model import Block
+from kvstore.redis.database import REDIS_ROOT
 from kvstore.redis.registry import COMMANDS
 from kvstore.system.descriptors import current_limit, shares_of
 

@@ -30,6 +30,8 @@ STRING_BYTES_MAX = VALUE_BYTES_MAX - 64
 _COUNTED_BYTES_MIN = 512
 # Most commands copy the string that they use. This is one step of work (`View.spend`).
 _COPIED_BYTES_PER_STEP = 128 * 1024
+REDIS_ROOT = b"redis/"
+"""The keys of all records of a gateway begin with this."""
 # Records below the root that belong to no database.
 EXPIRY, GARBAGE, MESSAGES, SETTINGS = b"*expiry/", b"*garbage/", b"*messages", b"*settings"
 

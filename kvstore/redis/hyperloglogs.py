@@ -54,7 +54,7 @@ def pfadd(db: Database, args: Args) -> Reply:
     for element in args[1:]:
         rest, index = divmod(_hash(element), _REGISTERS)
         registers[index] = max(registers[index], (rest & -rest).bit_length() or _REST_BITS + 1)
-    if registers == old:
+    if bytes(registers) == old:
         return 0
     _store(db, args[0], bytes(registers))
     return 1

@@ -26,7 +26,6 @@ from bisect import bisect_right
 from kvstore.errors import Refused
 from kvstore.model import (
     ANYBODY,
-    REDIS_ROOT,
     AccessKey,
     Add,
     CloseSession,
@@ -47,6 +46,7 @@ from kvstore.model import (
     Txn,
     prefix_end,
 )
+from kvstore.redis.database import REDIS_ROOT
 
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
 # `commands.py` checks each block of commands by itself.
