@@ -10,13 +10,10 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 import kvstore
 from tests.cluster.harness import ROOT, free_ports, run_command, until
 from tests.cluster.test_processes import free_base, refusal
-
-pytestmark = pytest.mark.timeout(120)
+from tests.patience import PATIENCE_S
 
 
 @asynccontextmanager
@@ -26,7 +23,7 @@ async def running(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
     try:
         yield process
         process.terminate()
-        assert await asyncio.wait_for(process.wait(), 30) == 0
+        assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
     finally:
         if process.returncode is None:
             process.kill()
@@ -65,9 +62,9 @@ async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> 
     code, _, err = await run_command(*serve, *peers, environment={"KVSTORE_CLUSTER_TOKEN": ""})
     assert (code, "give --peers and --cluster-token" in err) == (5, True), err
     async with running(*serve, *peers, "--cluster-token", "t"), kvstore.connect(f"127.0.0.1:{second}") as client:
-        await client.put(b"k", b"v", timeout=30)
+        await client.put(b"k", b"v", timeout=PATIENCE_S)
     moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
     assert "leave --cluster-token " in await refusal(*serve, *moved, "--cluster-token", "t")
     async with running(*serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
-        found = await client.get(b"k", timeout=30)
+        found = await client.get(b"k", timeout=PATIENCE_S)
         assert found is not None

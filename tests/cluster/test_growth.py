@@ -29,7 +29,7 @@ class Load:
 
     async def _write(self, writer: int) -> None:
         while not self._stop.is_set():
-            count = (await self._kv.add(b"%d" % writer, 1, timeout=20.0)).value
+            count = (await self._kv.add(b"%d" % writer, 1, timeout=PATIENCE_S)).value
             self.acknowledged[writer] += 1
             assert count == self.acknowledged[writer], "an addition was lost, or took effect twice"
             now = self._loop.time()

@@ -65,7 +65,7 @@ class Load:
     async def _write(self) -> None:
         while True:
             number = next(self._numbers)
-            await self._kv.put(b"load/%d" % number, b"%d" % number, timeout=20.0)
+            await self._kv.put(b"load/%d" % number, b"%d" % number, timeout=PATIENCE_S)
             self.acknowledged.append(number)
 
     async def stop(self) -> None:

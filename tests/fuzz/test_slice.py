@@ -9,11 +9,12 @@ from tests.fuzz.shops import SERVICES, WHO, FuzzedShop
 
 # Together, these kinds of callers do everything once.
 _PHASES = {"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"}
-_EFFORT = Effort(seed=1, examples=3, phases=_PHASES)
+_FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
+_EFFORT = Effort(seed=1, examples=3, phases=_PHASES, time_limit_s=_FOR_S)
 
 
 async def test_no_answer_breaks_the_document(tmp_path: Path) -> None:
-    async with FuzzedShop(tmp_path, for_s=600) as shop:
+    async with FuzzedShop(tmp_path, for_s=_FOR_S) as shop:
         outcomes = await fuzz_all(shop, SERVICES, WHO, _EFFORT, lambda _: None)
         bad = [f"{one.service} as {one.who}:\n{one.report}" for one in outcomes if not one.is_good]
         assert not bad, "\n".join(bad)

@@ -10,6 +10,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
 from tests.redis.test_gateway import client, gateway
 from tests.stores import embedded_store
 
@@ -47,7 +48,7 @@ async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: lis
         await until(is_blocked, 30, "the client waits", poll_s=0.005)
         for change in changes:
             await other.execute_command(*change.split())
-        found = await asyncio.wait_for(waits, 30)
+        found = await asyncio.wait_for(waits, PATIENCE_S)
         assert found == reply or (isinstance(reply, str) and str(found).startswith(reply))
         if str(found).startswith("WRONGTYPE"):
             assert await other.lrange("a", 0, -1) == ["x"]

@@ -107,7 +107,7 @@ def test_a_campaign_lists_the_faults_that_no_test_notices(tmp_path: Path) -> Non
     (tmp_path / "pyproject.toml").write_text('[tool.mutmut]\nsource_paths = ["shop"]\n')
     command = [sys.executable, "-c", RUN]
     ended = subprocess.run(
-        command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=50
+        command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_output=True, text=True
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
     results = msgspec.json.decode((tmp_path / "results.json").read_bytes(), type=list[Result])

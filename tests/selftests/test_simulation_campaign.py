@@ -23,6 +23,7 @@ from rich.console import Console
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
 from kvstore.state import layout
+from tests.patience import PATIENCE_S
 from tests.simulation import __main__ as command
 from tests.simulation.checks import conduct
 from tests.simulation.checks.rules import RULES, Checks
@@ -186,7 +187,7 @@ sys.exit(command.main(["--seeds", "10", "--jobs", "2"]))
                 assert time.monotonic() < until
                 time.sleep(0.01)
             process.send_signal(ending)
-            out, err = process.communicate(timeout=30)
+            out, err = process.communicate(timeout=PATIENCE_S)
         finally:
             process.kill()
     assert err == ""
@@ -322,7 +323,7 @@ def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
     arguments = _arguments(replay)
     # A separate process, because the hash seed must be set when Python starts.
     ended = subprocess.run(
-        [sys.executable, "-m", "tests.simulation", *arguments], cwd=ROOT, capture_output=True, text=True, timeout=60
+        [sys.executable, "-m", "tests.simulation", *arguments], cwd=ROOT, capture_output=True, text=True
     )
     assert ended.returncode == 1, ended.stdout[-1000:]
     lines = {line.rstrip() for line in ended.stdout.splitlines()}

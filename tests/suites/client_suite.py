@@ -18,6 +18,7 @@ import pytest
 import kvstore
 from kvstore import Add, Client, Compare, Delete, Put, Range, Refused, Relation, SortBy, Target, Transaction, Txn, model
 from kvstore.model import INT64_MAX, INT64_MIN, KEY_BYTES_MAX, REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
+from tests.patience import PATIENCE_S
 
 KvFactory = Callable[[], Awaitable[Client]]
 
@@ -375,7 +376,7 @@ class ClientSuite:
 
     async def test_no_request_takes_effect_twice_when_connections_are_lost(self, kv: Client, p: bytes) -> None:
         """Each addition takes effect once, although many had to be sent several times."""
-        calls = [asyncio.ensure_future(kv.add(p + b"n", 1, timeout=20)) for _ in range(400)]
+        calls = [asyncio.ensure_future(kv.add(p + b"n", 1, timeout=PATIENCE_S)) for _ in range(400)]
         for _ in range(4):
             # some calls are answered by now, others are under way; the test does not depend on how many
             await asyncio.sleep(0.005)
