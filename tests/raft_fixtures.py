@@ -145,7 +145,7 @@ class Lone:
         self.sent: list[tuple[str, Message]] = []
         self.wanted_snapshots: list[str] = []
         self.engine_said: list[tuple[str, dict[str, Any]]] = []
-        self._outbox = Outbox(self._transmit, self.clock.monotonic)
+        self._outbox = Outbox(self._transmit)
         self.engine = Engine(
             name,
             self.wal,

@@ -14,7 +14,10 @@ The engine elects, replicates and commits. kvstore replaces these parts of it:
 - **Commands**: the first byte of an entry is its `EntryKind`. The engine does not act on any of these kinds.
 - **Members**: `set_members` tells the engine who they are. The engine never changes them by itself.
 - **Elections**: the engine's own deadline is held at infinity. `tick(campaign=True)` sets it to 0 for one tick.
-- **Dumps and compaction**: replaced by a serializer that has nothing to serialize.
+- **Dumps and compaction**: the engine never compacts, and its serializer has nothing to send.
+- **Applying**: the node applies entries. The stock engine would tell all peers about each commit at once, and each peer
+  would answer. Under load, the next append brings the same news a moment later. So here a commit only moves the next
+  heartbeat forward (`NOTICE_DELAY_S`).
 
 A test fails if the installed version lacks a private name that is used here.
 """
@@ -31,7 +34,7 @@ from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, cast
 
 import pysyncobj.syncobj
-from pysyncobj.config import SERIALIZER_STATE, SyncObjConf
+from pysyncobj.config import SyncObjConf
 from pysyncobj.journal import Journal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
@@ -46,6 +49,9 @@ PYSYNCOBJ_VERSION = "0.3.17"
 
 # Larger than our largest entry (1.5 MiB) with its batch, so the engine never splits an entry.
 APPEND_BYTES_MAX = 4 * 1024 * 1024
+# Peers hear of a commit after this time at the latest. It is longer than a client takes to send its next write after an
+# answer. A replica's local reads may be this much older.
+NOTICE_DELAY_S = 0.005
 
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
 
@@ -75,9 +81,6 @@ class _NoPoller:
 
 class _NoSerializer:
     """Takes the place of the engine's own snapshots, which kvstore never uses."""
-
-    def checkSerializing(self) -> tuple[int, None]:  # noqa: N802 (the engine's name)
-        return SERIALIZER_STATE.NOT_SERIALIZING, None
 
     def getTransmissionData(self, _node: Node) -> None:  # noqa: N802
         return None
@@ -194,7 +197,9 @@ class Engine:
         self.name = name
         self.wal = wal
         self._clock = clock
-        self._nodes: dict[str, Node] = {}
+        self._node = functools.cache(Node)
+        self._has_proposals = False
+        self._notice_at = -math.inf  # the heartbeat that was moved forward last
         module = _private_copy()
         replaced = {
             "createJournal": lambda _file: _WalJournal(wal, members_changed),
@@ -214,8 +219,6 @@ class Engine:
             leaderFallbackTimeout=quorum_timeout_s,
             commandsWaitLeader=False,
             dynamicMembershipChange=False,
-            logCompactionMinEntries=1 << 62,
-            logCompactionMinTime=1 << 62,
             # The engine draws its own election deadlines from these two. Each is overwritten before it takes effect.
             raftMinTimeout=quorum_timeout_s,
             raftMaxTimeout=2 * quorum_timeout_s,
@@ -224,15 +227,20 @@ class Engine:
             self._node(name), [], conf, transport=_EmittingTransport(emit), nodeClass=Node
         )
         core._SyncObj__serializer = _NoSerializer()
+        core._SyncObj__tryLogCompaction = lambda: None
+        core._SyncObj__applyLogEntries = self._note_commit
         core._SyncObj__needLoadDumpFile = False
         core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex = max(1, applied_index)
         core._SyncObj__raftElectionDeadline = math.inf
 
-    def _node(self, name: str) -> Node:
-        node = self._nodes.get(name)
-        if node is None:
-            node = self._nodes[name] = Node(name)
-        return node
+    def _note_commit(self) -> bool:
+        """Move the next heartbeat forward if the commit index has risen. Returns whether to send appends now: never."""
+        core = self._core
+        if core._SyncObj__raftLastApplied < core._SyncObj__raftCommitIndex:
+            core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex
+            self._notice_at = min(self.next_heartbeat, self._clock.monotonic() + NOTICE_DELAY_S)
+            core._SyncObj__newAppendEntriesTime = self._notice_at
+        return False
 
     # --- the state of the engine --------------------------------------------------------------------------------------
 
@@ -329,13 +337,19 @@ class Engine:
         message = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         self._core._SyncObj__onMessageReceived(self._node(self.name), message)
 
+    def tell_commit(self) -> None:
+        """If the peers were not told the newest commit index yet, tell them now. A peer needs it to serve a read."""
+        if self.is_leader and self._notice_at == self.next_heartbeat:
+            self._core._SyncObj__sendAppendEntries()
+
     def queue_proposal(self, entry: bytes) -> None:
         """Have the next tick append `entry` to the log, if this node still leads then (see `drop_proposals`)."""
         self._core._applyCommand(entry, None)
+        self._has_proposals = True
 
     def drop_proposals(self) -> None:
         """Forget the proposals that the last tick did not append. The engine would send them to a later leader."""
-        queue = self._core._SyncObj__commandsQueue
+        queue, self._has_proposals = self._core._SyncObj__commandsQueue, False
         while True:  # it ends, because nothing refills the queue meanwhile
             try:
                 queue.get_nowait()
@@ -344,7 +358,17 @@ class Engine:
 
     def tick(self, *, campaign: bool = False) -> None:
         """Let the engine do one step: commit and send. If `campaign`, it starts an election first."""
+        if not (campaign or self._has_work()):
+            return
         core = self._core
         core._SyncObj__raftElectionDeadline = 0 if campaign else math.inf
         core.doTick(0)
         core._SyncObj__raftElectionDeadline = math.inf
+
+    def _has_work(self) -> bool:
+        """Return whether a tick could do anything. A leader looks for its quorum at least at each heartbeat."""
+        if self._has_proposals:
+            return True
+        return self.is_leader and (
+            self.commit_index < self.wal.last_index or self._clock.monotonic() > self.next_heartbeat
+        )

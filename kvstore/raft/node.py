@@ -95,7 +95,7 @@ class RaftNode:
         self._transport: Transport
         self._state_directory: StateDirectory
         self._snapshots: Snapshots
-        self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body), env.clock.monotonic)
+        self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
         self.apply_times, self.sync_times = Meter(), Meter()
@@ -663,11 +663,13 @@ class RaftNode:
     def _set_alarm(self) -> None:
         """Set the alarm for the next thing that is due."""
         leads = self._engine.is_leader
-        parts = (self._changes, self._reads, self._replicas, self._outbox) if leads else (self._reads,)
-        dues = [self._engine.next_heartbeat if leads else self._elections.deadline, *(part.due for part in parts)]
+        due = self._engine.next_heartbeat if leads else self._elections.deadline
         if self._waits_for_disk():
-            del dues[0]  # the end of the sync wakes the node
-        self._alarm.set(min((moment for moment in dues if moment is not None), default=math.inf))
+            due = math.inf  # the end of the sync wakes the node
+        for moment in (self._reads.due, self._changes.due, self._replicas.due) if leads else (self._reads.due,):
+            if moment is not None and moment < due:
+                due = moment
+        self._alarm.set(due)
 
     # --- endings ------------------------------------------------------------------------------------------------------
 

@@ -191,6 +191,7 @@ class ReadIndex:
             self._until_applied.append((index, done))
 
     def _answer(self, peer: str, asked: int, index: int) -> None:
+        self._engine.tell_commit()
         self._send(peer, ReadReply(self._engine.term, asked, index))
 
     def _send_probe(self, now: float) -> None:

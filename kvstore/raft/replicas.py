@@ -113,6 +113,8 @@ class Replicas:
 
     def step(self, now: float) -> None:
         """Start the snapshots that are due, and send signs of life. A leader calls this once a turn."""
+        if not (self._need_snapshot or self._receiving):
+            return
         self._need_snapshot -= self._receiving
         due = {peer for peer in self._need_snapshot if now >= self._retry_at.get(peer, now)}
         self._need_snapshot -= due
@@ -120,7 +122,7 @@ class Replicas:
             self._log.info("peer needs a snapshot", peer=peer)
             self._receiving.add(peer)
             self._snapshots.send(peer, partial(self._sent, peer))
-        if (self._receiving or self._need_snapshot) and now >= self._alive_due:
+        if now >= self._alive_due:
             self._alive_due = now + self._heartbeat_s
             for peer in sorted(self._receiving | self._need_snapshot):
                 self._send(peer, ReadProbe(self._engine.term, 0))

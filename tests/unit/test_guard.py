@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.raft.elections import Elections
+from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.guard import AdoptTerm, Deliver, DeliverAck, Guard, HandleRead, SafetyViolation, Send
 from kvstore.raft.wire.messages import (
     AppendEntries,
@@ -18,7 +19,6 @@ from kvstore.raft.wire.messages import (
     ReadRequest,
     TermNotice,
 )
-from kvstore.raft.wire.outbox import NOTICE_DELAY_S
 from tests.raft_fixtures import (
     ELECTION_MAX_S,
     ELECTION_MIN_S,
@@ -402,6 +402,42 @@ def test_an_acknowledgement_does_not_repeat_entries_in_flight() -> None:
     assert message.prev_index == 7
 
 
+def leader_after_a_commit() -> Lone:
+    """Return a leader that has just committed entry 3, and has told nobody."""
+    lone = Lone("a")
+    lone.lead()
+    lone.propose(data("x"))
+    lone.sent.clear()
+    lone.receive("b", AppendReply(lone.engine.term, 4, True))
+    assert commits_told(lone, after_s=0) == []
+    assert lone.engine.commit_index == 3
+    return lone
+
+
+def commits_told(lone: Lone, after_s: float) -> list[int]:
+    lone.clock.now_s += after_s
+    lone.engine.tick()
+    lone.sync()
+    return [message.commit_index for message in lone.heard(AppendEntries, "b")]
+
+
+def test_peers_hear_of_a_commit_long_before_the_next_heartbeat() -> None:
+    assert commits_told(leader_after_a_commit(), after_s=2 * NOTICE_DELAY_S) == [3]
+
+
+def test_an_append_with_entries_replaces_the_notice_of_a_commit() -> None:
+    lone = leader_after_a_commit()
+    lone.propose(data("y"))
+    assert commits_told(lone, after_s=2 * NOTICE_DELAY_S) == [3]
+
+
+def test_peers_that_read_hear_of_a_commit_at_once_and_only_once() -> None:
+    lone = leader_after_a_commit()
+    lone.engine.tell_commit()
+    lone.engine.tell_commit()
+    assert commits_told(lone, after_s=0) == [3]
+
+
 # --- messages that the engine never gets ------------------------------------------------------------------------------
 
 
@@ -411,7 +447,7 @@ def test_the_engines_own_snapshot_messages_only_say_that_a_peer_needs_one() -> N
     lone.propose(*[data(number) for number in range(20)])
     lone.receive("b", AppendReply(lone.engine.term, 23, True))
     lone.engine.tick()
-    lone.clock.now_s += NOTICE_DELAY_S
+    lone.clock.now_s += 2 * NOTICE_DELAY_S
     lone.sync()
     lone.wal.drop_before(15, 0)
     lone.sent.clear()

@@ -26,6 +26,11 @@ class View:
         self.is_leader = True
         self.leader = "a"
 
+    commits_told = 0
+
+    def tell_commit(self) -> None:
+        self.commits_told += 1
+
 
 class Node:
     """Node `a` of a, b and c with a learner d. It leads, and has committed up to entry 10 in its term."""

@@ -3,11 +3,6 @@
 A message waits until everything that it promises is on disk. For this, it comes with the log position that it needs. An
 append to several peers is encoded once.
 
-**Commit notices.** Whenever its commit index rises, the engine sends an empty append to every peer, and each peer
-acknowledges it. Under load, the next append brings the same news a moment later. So a commit notice waits for
-`NOTICE_DELAY_S`, and is dropped if an append with entries goes first. If a peer is waiting for that commit to serve a
-read, the notice is sent at once, with the answer to the peer's question.
-
 **Limits.** In one turn, a peer gets appends of at most `PEER_TURN_BYTES_MAX`. Then the caller tells the engine that the
 peer is not connected. So one slow peer cannot put the whole log in memory (fault 20). This also limits what waits for a
 slow disk; a follower's few replies come on top.
@@ -21,12 +16,10 @@ from typing import Any
 from msgspec import Struct
 
 from kvstore.raft.wire import messages
-from kvstore.raft.wire.messages import AppendEntries, Message, ReadReply
+from kvstore.raft.wire.messages import AppendEntries, Message
 
 # Two full appends. This keeps a connection busy for a turn, and is little enough to hold for each peer.
 PEER_TURN_BYTES_MAX = 8 * 1024 * 1024
-# Longer than a client takes to send its next write after an answer. A replica's local reads may be this much older.
-NOTICE_DELAY_S = 0.005
 
 
 class _Waiting(Struct, eq=False):
@@ -39,12 +32,8 @@ class _Waiting(Struct, eq=False):
 class Outbox:
     """The waiting messages of one node. `send(peer, body)` is the transport's: it returns False if it has no room."""
 
-    def __init__(self, send: Callable[[str, bytes], bool], monotonic: Callable[[], float]) -> None:
+    def __init__(self, send: Callable[[str, bytes], bool]) -> None:
         self._send = send
-        self._monotonic = monotonic
-        self._notices: dict[str, _Waiting] = {}
-        self._notices_due = 0.0
-        self._commit_sent: dict[str, int] = {}  # the commit index in the last append to each peer, sent or waiting
         self._waiting: list[_Waiting] = []
         self._turn_bytes: dict[str, int] = {}  # size of this turn's appends with entries, for each peer
         self._turn_empty: dict[str, _Waiting] = {}  # this turn's append without entries, for each peer
@@ -52,8 +41,6 @@ class Outbox:
 
     def add(self, peer: str, message: Message, needs: int) -> None:
         """Send a message once the log is durable up to the position `needs`."""
-        if type(message) is ReadReply and peer in self._notices:
-            self._waiting.append(self._notices.pop(peer))
         self._waiting.append(_Waiting(peer, message, None, needs))
 
     def add_append(self, peer: str, m: dict[str, Any], needs: int) -> bool:
@@ -66,16 +53,8 @@ class Outbox:
             m["prevLogTerm"],
             tuple([(term, payload) for payload, _, term in entries]),
         )
-        if not entries and append.commit_index > self._commit_sent.get(peer, append.commit_index):
-            if not self._notices:
-                self._notices_due = self._monotonic() + NOTICE_DELAY_S
-            self._notices[peer] = _Waiting(peer, None, append, needs)
-            self._commit_sent[peer] = append.commit_index
-            return True
         if not entries and peer in self._turn_bytes:
             return True  # an append with entries goes in this turn, and says the same
-        self._notices.pop(peer, None)
-        self._commit_sent[peer] = append.commit_index
         waiting = _Waiting(peer, None, append, needs)
         self._waiting.append(waiting)
         if not entries:
@@ -93,9 +72,6 @@ class Outbox:
 
         Return the peers whose connection had no room, each with the index of the first entry that it was not sent.
         """
-        if self._notices and self._monotonic() >= self._notices_due:
-            self._waiting.extend(self._notices.values())
-            self._notices.clear()
         refused: dict[str, int] = {}
         held: list[_Waiting] = []
         for waiting in self._waiting:
@@ -126,24 +102,15 @@ class Outbox:
 
     def drop_other_terms(self, term: int) -> None:
         """Drop the messages of all other terms."""
-        self._notices.clear()
-        self._commit_sent.clear()
         self._waiting = [w for w in self._waiting if (w.append or w.message).term == term]  # type: ignore[union-attr]
 
     def drop(self) -> None:
         """Drop all messages."""
-        self._notices.clear()
-        self._commit_sent.clear()
         self._waiting.clear()
-
-    @property
-    def due(self) -> float | None:
-        """When to call `send_ready` next even if nothing else happens; None if there is no need."""
-        return self._notices_due if self._notices else None
 
     def __len__(self) -> int:
         """Return the number of waiting messages."""
-        return len(self._waiting) + len(self._notices)
+        return len(self._waiting)
 
 
 def _same(one: AppendEntries, other: AppendEntries) -> bool:

@@ -18,10 +18,10 @@ import pytest
 from pysyncobj.journal import FileJournal, MetaStorer
 
 from kvstore.errors import Unavailable
+from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.log.sync import VERY_SLOW_S
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
-from kvstore.raft.wire.outbox import NOTICE_DELAY_S
 from tests.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
 from tests.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.fakes.stock_engine import Stock
@@ -132,7 +132,7 @@ def test_fault_02_ours_sends_entries_in_flight_only_once() -> None:
     lone.receive("b", AppendReply(1, 6, True))
     lone.clock.now_s += 0.2
     lone.tick()
-    lone.clock.now_s += NOTICE_DELAY_S
+    lone.clock.now_s += 2 * NOTICE_DELAY_S
     lone.sync()
     (heartbeat,) = lone.heard(AppendEntries, "b")
     assert (heartbeat.prev_index, heartbeat.entries) == (12, ())

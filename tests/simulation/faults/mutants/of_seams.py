@@ -117,6 +117,7 @@ def acknowledgements_of_strangers(patches: Patches) -> None:
 @mutant("S8")
 def engine_holds_elections_by_itself(patches: Patches) -> None:
     """The engine's own election timeout is active: it campaigns without a pre-vote, also as a learner."""
+    patches.replace(Engine, "_has_work", lambda _self: True)
     patches.rewrite(
         Engine,
         "tick",
