@@ -34,6 +34,7 @@ from kvstore.model import (
 # A node's name, and the id of its log. Both go into file names and log lines.
 _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _SHA256_BYTES = 32
+_VALUE = Target.VALUE
 # The name of the only node of a store that runs inside a program.
 EMBEDDED_NODE = "embedded"
 # The default quota, for records and history together. A larger store works. But then starts, backups and joins take
@@ -49,8 +50,9 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
             code="request_too_large",
         )
     kind = type(request)
-    if kind is Txn:
-        _check_txn(request, (), 1)  # type: ignore[arg-type]
+    if type(request) is Txn:
+        if not _is_plain(request):
+            _check_txn(request, (), 1)
     elif kind in (Put, Delete, Range, Add):
         _check_operation(request, ())  # type: ignore[arg-type]
     elif kind is Compact and request.revision < 1:  # type: ignore[union-attr]
@@ -67,6 +69,9 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
 
 def check_read(request: model.Read, size_bytes: int) -> None:
     """Raise `Refused` if the request breaks a limit, or if it is a transaction that also writes."""
+    if type(request) is Range and size_bytes <= model.REQUEST_BYTES_MAX:  # by far the most frequent read
+        _check_operation(request, ())
+        return
     if isinstance(request, DescribeLease):
         _check_lease(request.lease, 1)
         return
@@ -232,8 +237,6 @@ def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     position = 0
     for branch in (txn.success, txn.failure):
         for position, operation in enumerate(branch):
-            if _is_plain(operation):
-                continue
             where = (*path, position)
             if type(operation) is Txn:
                 count += _check_txn(operation, where, depth + 1)
@@ -248,40 +251,43 @@ def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     return count
 
 
-def _is_plain(operation: model.Operation) -> bool:
-    """Return True for a usual operation in which nothing is wrong. Otherwise `_check_operation` has to look.
+def _is_plain(txn: Txn) -> bool:
+    """Return True for a usual transaction in which nothing is wrong. Otherwise `_check_txn` has to look.
 
     This is a shortcut: each write is checked twice, by the client and by the node.
     """
-    kind = type(operation)
-    if kind is Put:
-        key, value = operation.key, operation.value  # type: ignore[union-attr]
-        return (
-            type(key) is bytes
-            and 0 < len(key) <= model.KEY_BYTES_MAX
-            and type(value) is bytes
-            and len(value) <= model.VALUE_BYTES_MAX
-            and 0 <= operation.lease <= model.LEASE_ID_MAX  # type: ignore[union-attr]
-        )
-    if kind is Add:
-        key, least, most = operation.key, operation.min, operation.max  # type: ignore[union-attr]
-        return (
-            type(key) is bytes
-            and 0 < len(key) <= model.KEY_BYTES_MAX
-            and model.INT64_MIN <= operation.delta <= model.INT64_MAX  # type: ignore[union-attr]
-            and (least is None or 0 <= least <= model.INT64_MAX)
-            and (most is None or (least or 0) <= most <= model.INT64_MAX)
-        )
-    if kind is Range:
-        key = operation.start  # type: ignore[union-attr]
-        return (
-            operation.end is None  # type: ignore[union-attr]
-            and type(key) is bytes
-            and 0 < len(key) <= model.KEY_BYTES_MAX
-            and operation.limit >= 0  # type: ignore[union-attr]
-            and operation.revision >= 0  # type: ignore[union-attr]
-        )
-    return False
+    parts = (*txn.success, *txn.failure)
+    for part in parts:
+        if type(part) is Put:
+            key, value = part.key, part.value
+            if type(value) is not bytes or len(value) > model.VALUE_BYTES_MAX:
+                return False
+            if part.lease != 0 and not 0 < part.lease <= model.LEASE_ID_MAX:
+                return False
+        elif type(part) is Add:
+            key, least, most = part.key, part.min or 0, model.INT64_MAX if part.max is None else part.max
+            if not (0 <= least <= most <= model.INT64_MAX and model.INT64_MIN <= part.delta <= model.INT64_MAX):
+                return False
+        elif (type(part) is Range and part.end is None and part.limit >= 0 and part.revision >= 0) or (
+            type(part) is Delete and part.end is None
+        ):
+            key = part.start
+        else:
+            return False
+        if type(key) is not bytes or not 0 < len(key) <= model.KEY_BYTES_MAX:
+            return False
+    for compare in txn.compare:
+        if not (
+            type(compare) is Compare
+            and compare.end is None
+            and type(compare.key) is bytes
+            and 0 < len(compare.key) <= model.KEY_BYTES_MAX
+            and compare.target is not _VALUE
+            and type(compare.operand) is int
+            and 0 <= compare.operand <= model.INT64_MAX
+        ):
+            return False
+    return len(parts) + len(txn.compare) <= model.TXN_OPERATIONS_MAX
 
 
 def _check_operation(operation: Put | Delete | Range | Add | Txn, path: tuple[int, ...]) -> None:

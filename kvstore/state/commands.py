@@ -207,17 +207,11 @@ class _Records:
 
     def finish(self) -> None:
         """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""
-        view, revision, is_changed = self._view, self._revision, False
+        view = self._view
         if len(self._writes) > _FEW_RECORDS:
             view.budget.begin()
             view.budget.count_replaced(len(self._writes), 0)
-        for key, record in self._writes.items():
-            before = self._before[key]
-            if record is not None or before is not None:
-                view.write(key, record, before, revision)
-                is_changed = True
-        if is_changed:
-            view.revision = revision
+        view.write(self._writes, self._before)
 
     def _replaced(self, key: bytes) -> bytes | None:
         """Return the packed record as it was before the block, and count it if it is large."""

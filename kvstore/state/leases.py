@@ -159,23 +159,28 @@ class Leases:
                 if lease_id in changes.granted:
                     self._deadlines.add(lease.deadline_ms, lease_id)
                 self.by_id[lease_id] = lease
+                for key, is_attached in changes.attached.get(lease_id, {}).items():
+                    if is_attached:
+                        lease.keys[key] = None
+                    else:
+                        lease.keys.pop(key, None)  # if this entry also put the record there, it is not there
 
 
 class LeaseChanges:
     """The changes that the current entry makes to leases, on top of `Leases`.
 
-    A lease is copied before its first change. Its keys are copied only when they change, so that a keep-alive costs the
-    same however many records the lease has.
+    A lease is copied before its first change. Its `keys` stay as they were before the entry: ask `keys_of`. So a change
+    costs the same however many records the lease has.
     """
 
-    __slots__ = ("_attached", "_base", "_own_keys", "changed", "count", "granted", "rights")
+    __slots__ = ("_base", "_more_keys", "attached", "changed", "count", "granted", "rights")
 
     def __init__(self, base: Leases) -> None:
         self._base = base
         self.changed: dict[int, Lease | None] = {}  # None: ended
         self.granted: set[int] = set()  # by this entry
-        self._own_keys: set[int] = set()  # leases whose keys were copied
-        self._attached: dict[tuple[int, bytes], bool] = {}
+        self.attached: dict[int, dict[bytes, bool]] = {}  # by lease: the keys that came (True) or left (False)
+        self._more_keys: dict[int, int] = {}  # by lease: how many more records it has than `keys`
         self.count = len(base.by_id)
         self.rights = EVERYTHING
         """The rights of the client whose request is being executed."""
@@ -199,9 +204,14 @@ class LeaseChanges:
             raise not_found(lease_id)
         return lease
 
+    def keys_of(self, lease_id: int) -> list[bytes]:
+        """Return the keys of a lease's records, in order. Raises `Refused(lease_not_found)`."""
+        known = dict.fromkeys(self.need(lease_id).keys, True) | self.attached.get(lease_id, {})
+        return sorted([key for key, is_attached in known.items() if is_attached])
+
     def check_room(self, lease_id: int, more: int) -> None:
         """Raise `Refused` if the lease cannot take `more` further records: `lease_not_found`, `lease_full`."""
-        if len(self.need_own(lease_id).keys) + more > model.LEASE_KEYS_MAX:
+        if len(self.need_own(lease_id).keys) + self._more_keys.get(lease_id, 0) + more > model.LEASE_KEYS_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_KEYS_MAX} records; use another one",
                 code="lease_full",
@@ -214,10 +224,11 @@ class LeaseChanges:
         """
         if more_bytes <= 0:
             return
-        if self.need(lease_id).size_bytes < 0:
+        lease = self.need(lease_id)
+        if lease.size_bytes < 0:
             lease = self._own(lease_id)
-            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in lease.keys)
-        if self.need(lease_id).size_bytes + more_bytes > model.LEASE_BYTES_MAX:
+            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in self.keys_of(lease_id))
+        if lease.size_bytes + more_bytes > model.LEASE_BYTES_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_BYTES_MAX} bytes of records; use another one",
                 code="lease_full",
@@ -230,7 +241,6 @@ class LeaseChanges:
         if self.count >= LEASES_MAX:
             raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
         self.changed[lease_id] = Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number)
-        self._own_keys.add(lease_id)
         self.granted.add(lease_id)
         self.count += 1
 
@@ -243,7 +253,8 @@ class LeaseChanges:
 
     def end(self, lease_id: int) -> None:
         """Remove a lease. Its records must be deleted before."""
-        assert not self.need(lease_id).keys
+        left = len(self.need(lease_id).keys) + self._more_keys.pop(lease_id, 0)
+        assert not left
         self.changed[lease_id] = None
         self.count -= 1
 
@@ -267,19 +278,13 @@ class LeaseChanges:
     def _attach(self, lease_id: int, key: bytes, more_bytes: int) -> None:
         """Put a record and its key, of `more_bytes`, under a lease. If this is below 0, take it away."""
         lease = self._own(lease_id)
-        if lease_id not in self._own_keys:
-            self._own_keys.add(lease_id)
-            lease.keys = dict(lease.keys)
-        if more_bytes > 0:
-            lease.keys[key] = None
-        else:
-            del lease.keys[key]
+        self.attached.setdefault(lease_id, {})[key] = more_bytes > 0
+        self._more_keys[lease_id] = self._more_keys.get(lease_id, 0) + (1 if more_bytes > 0 else -1)
         if lease.size_bytes >= 0:
             lease.size_bytes += more_bytes
-        self._attached[lease_id, key] = more_bytes > 0
 
     def _own(self, lease_id: int) -> Lease:
-        """Return a lease that may be changed. Its keys may be changed only if the lease is in `_own_keys`."""
+        """Return a lease that may be changed. Its keys may not."""
         lease = self.changed.get(lease_id)
         if lease is None:
             lease = self.need(lease_id)
@@ -295,12 +300,13 @@ class LeaseChanges:
             else:
                 record = LeaseRecord(FORMAT, lease.ttl_ms, lease.deadline_ms, lease.owner)
                 batch.put(LEASE + pack_u64(lease_id), layout.encode(record))
-        for (lease_id, key), is_attached in self._attached.items():
-            name = ATTACHED + pack_u64(lease_id) + key
-            if is_attached:
-                batch.put(name, b"")
-            else:
-                batch.delete(name)
+        for lease_id, keys in self.attached.items():
+            prefix = ATTACHED + pack_u64(lease_id)
+            for key, is_attached in keys.items():
+                if is_attached:
+                    batch.put(prefix + key, b"")
+                else:
+                    batch.delete(prefix + key)
 
 
 class LeaseMoves:

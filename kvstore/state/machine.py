@@ -112,7 +112,6 @@ class Machine:
         "_members",
         "_open_storage",
         "_position",
-        "_read_view",
         "_reads",
         "_records",
         "_retention",
@@ -123,6 +122,7 @@ class Machine:
         "_unflushed_bytes",
         "_unflushed_requests",
         "_version",
+        "_view_for_reads",
     )
 
     def __init__(self, open_storage: OpenStorage, path: str, retention: Retention = _RETENTION) -> None:
@@ -156,7 +156,7 @@ class Machine:
         self._access = access
         self._records = Records(storage, position, epochs, self._retention)
         self._feed = Feed(storage, self._records)
-        self._read_view = Overlay(self._records, self._leases, self._access, self._version)  # for reads between entries
+        self._view_for_reads: Overlay | None = None
         self._stamped_index = position.index
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
@@ -246,7 +246,7 @@ class Machine:
         sessions = self._sessions
         sessions.begin(index, log_time_ms)
         admit, settle, execute = sessions.admit, sessions.settle, txn.execute
-        self._records.prefetch(named_keys([item.request for item in entry.items]))
+        view.prefetch(named_keys([item.request for item in entry.items]))
         # A leader that did not know the access keys yet has left out who sent each request.
         names_actors = entry.version >= versions.WITH_ACCESS or self._access.is_open
         rights: Rights | None = None
@@ -349,7 +349,7 @@ class Machine:
         self._access = view.access
         if members is not None:
             self._members = members
-        self._read_view = Overlay(records, self._leases, self._access, self._version)
+        self._view_for_reads = None
 
     def _administer(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
         """Execute a request that is not an operation, and return its answer."""
@@ -402,7 +402,7 @@ class Machine:
         if isinstance(request, RevokeLease):
             lease, rights = view.leases.need_own(request.lease), view.leases.rights
             if not rights.is_admin:
-                for key in sorted(lease.keys):  # in order, because the refusal names the first one
+                for key in view.leases.keys_of(lease.id):  # in order, because the refusal names the first one
                     rights.check_write(key, None)
             deleted = txn.end_lease(view, request.lease)
             return DoneResult(view.revision, deleted)
@@ -417,6 +417,12 @@ class Machine:
         return DoneResult(view.revision, count)
 
     # --- reading ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _read_view(self) -> Overlay:
+        if self._view_for_reads is None:
+            self._view_for_reads = Overlay(self._records, self._leases, self._access, self._version)
+        return self._view_for_reads
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:
         """Read the records of several requests together. This makes them cheaper and changes no answer.

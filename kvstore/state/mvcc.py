@@ -31,6 +31,8 @@ from kvstore.state.layout import (
     FORMAT,
     HISTORY,
     MOD_REVISION,
+    NO_LEASE,
+    RECORD_LEASE,
     REPLACED,
     REPLACED_PREFIX_BYTES,
     REPLACED_SUFFIX_BYTES,
@@ -103,7 +105,6 @@ class Change(Struct, gc=False):
 
 class Records:
     __slots__ = (
-        "_absent",
         "_batches",
         "_cold",
         "_first_revisions",
@@ -113,6 +114,7 @@ class Records:
         "_hot_bytes",
         "_retention",
         "_storage",
+        "absent",
         "compacted_revision",
         "epochs",
         "records_bytes",
@@ -132,7 +134,7 @@ class Records:
         self._hot: dict[bytes, bytes] = {}
         self._cold: dict[bytes, bytes] = {}
         self._hot_bytes = 0
-        self._absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
+        self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
         self._batches: dict[bytes, BatchRecord] = {}
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
@@ -152,7 +154,7 @@ class Records:
             return packed
         packed = self._cold.get(key)
         if packed is None:
-            if key in self._absent:
+            if key in self.absent:
                 return None
             packed = self._get(CURRENT + key)
             if packed is None:
@@ -172,7 +174,7 @@ class Records:
         """
         hot, cold = self._hot, self._cold
         wanted = {key for key in keys if key not in hot and key not in cold}
-        self._absent.clear()
+        self.absent.clear()
         if len(wanted) < 2:
             return
         ordered = sorted(wanted)
@@ -183,7 +185,7 @@ class Records:
             together = ordered[at : at + _PREFETCHED_TOGETHER]
             for key, packed in zip(together, self._get_many([CURRENT + key for key in together]), strict=True):
                 if packed is None:
-                    self._absent.add(key)
+                    self.absent.add(key)
                 elif packed[0] == FORMAT:  # `get` judges all others
                     hot[key] = packed
                     size_bytes += len(key) + len(packed) + _CACHE_ENTRY_BYTES
@@ -388,7 +390,7 @@ class Records:
 
     def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:
         """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""
-        self._absent.clear()
+        self.absent.clear()
         self.records_bytes = records_bytes
         if epochs is not self.epochs:
             self.epochs = epochs
@@ -400,6 +402,8 @@ class Records:
         hot, cold = self._hot, self._cold
         size_bytes = self._hot_bytes
         for key, change in overlay.changes.items():
+            if change.before is None:
+                continue  # most new records are not read soon, and would only drive others out of the cache
             record = change.record
             held = hot.get(key)
             if record is not None:
@@ -442,6 +446,20 @@ class Records:
         return revision if revision > self.compacted_revision else None
 
 
+class _Known(dict[bytes, bytes | None]):
+    """The records that an entry has written, and the keys that have no record. A lookup of any other key reads `base`.
+
+    Most keys of a transaction are found here, without a call of a Python function.
+    """
+
+    __slots__ = ("base",)
+
+    base: Records
+
+    def __missing__(self, key: bytes) -> bytes | None:
+        return self.base.get(key)
+
+
 class Overlay:
     """The state while an entry is applied: `Records`, with the changes of the entry on top.
 
@@ -452,12 +470,14 @@ class Overlay:
     __slots__ = (
         "_base",
         "_base_revision",
+        "_known",
         "_sorted",
         "access",
         "budget",
         "changes",
         "compacted_revision",
         "events",
+        "get",
         "leases",
         "revision",
         "rules",
@@ -477,28 +497,48 @@ class Overlay:
         self.changes: dict[bytes, Change] = {}
         self.events: layout.Events = []
         self._sorted: list[bytes] | None = None  # the changed keys in order; made by the first scan
+        self._known = _Known()
+        self._known.base = base
+        self.get = self._known.__getitem__
+        """Returns the packed record of a key, or None."""
 
-    def get(self, key: bytes) -> bytes | None:
-        change = self.changes.get(key)
-        return self._base.get(key) if change is None else change.record
+    def prefetch(self, keys: Iterable[bytes]) -> None:
+        """Do the same as `Records` does. Call it before the first write."""
+        self._base.prefetch(keys)
+        self._known.update(dict.fromkeys(self._base.absent))
 
-    def write(self, key: bytes, record: bytes | None, before: bytes | None, revision: int) -> None:
-        """Set a key, or delete it if `record` is None. `before` is what `get` returns for it now."""
-        if self.leases.count:  # without leases, no record is under one
-            self.leases.written(key, record, before)
-        events = self.events
-        change = self.changes.get(key)
-        if change is None:
-            self.changes[key] = Change(record, before, revision, revision, len(events) + 2)
-            if self._sorted is not None:
-                insort(self._sorted, key)
-        else:
-            if change.record is not None:
-                events[change.slot] = change.record
-            change.record = record
-            change.revision = revision
-            change.slot = len(events) + 2
-        events += (key, revision, None if record is not None else False)
+    def write(self, records: dict[bytes, bytes | None], replaced: dict[bytes, bytes | None]) -> None:
+        """Set packed records, and delete the keys with None. If this changes something, it takes the next revision.
+
+        `replaced` has the record that `get` returns now for each key.
+        """
+        changes, events, revision, has_leases = self.changes, self.events, self.revision + 1, self.leases.count
+        first_slot = slot = len(events) + 2
+        for key, record in records.items():
+            before = replaced[key]
+            if record is None and before is None:
+                continue
+            if has_leases and (
+                (record is not None and record[RECORD_LEASE] != NO_LEASE)
+                or (before is not None and before[RECORD_LEASE] != NO_LEASE)
+            ):
+                self.leases.written(key, record, before)
+            if key not in changes:
+                changes[key] = Change(record, before, revision, revision, slot)
+                if self._sorted is not None:
+                    insort(self._sorted, key)
+            else:
+                change = changes[key]
+                if before is not None:
+                    events[change.slot] = before
+                change.record = record
+                change.revision = revision
+                change.slot = slot
+            events += (key, revision, None if record is not None else False)
+            slot += 3
+        if slot > first_slot:
+            self._known.update(records)
+            self.revision = revision
 
     def scan(
         self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None

@@ -20,9 +20,13 @@ def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
     for request in requests:
         kind = type(request)
         if kind is Txn:
-            keys += [compare.key for compare in request.compare if compare.end is None]  # type: ignore[union-attr]
+            for compare in request.compare:  # type: ignore[union-attr]
+                if compare.end is None:
+                    keys.append(compare.key)
             for operation in request.success:  # type: ignore[union-attr]
-                if type(operation) is not Txn:
+                if type(operation) is Put or type(operation) is Add:
+                    keys.append(operation.key)
+                else:
                     _add(keys, operation)
         elif kind is RunCommands:
             root = request.root  # type: ignore[union-attr]

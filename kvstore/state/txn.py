@@ -34,6 +34,7 @@ from kvstore.model import (
     DeleteResult,
     ErrorResult,
     Operation,
+    OperationResult,
     Put,
     PutResult,
     Range,
@@ -58,6 +59,10 @@ _RECORDS_MAX = model.RESULT_BYTES_MAX // _RECORD_OVERHEAD_BYTES + 1
 _TOP_BYTES = 4 * model.RESULT_BYTES_MAX
 _TOP_RECORDS = 256
 
+# The place of each target in the header of a packed record.
+_IN_HEADER = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
+_VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # Python 3.11 is slow to find the member of an enum
+
 _encode = codec.encode_result
 Pending = dict[bytes, bytes | None]
 
@@ -78,9 +83,10 @@ def execute(view: Overlay, request: Operation) -> bytes:
             return _encode(read_range(view, request, None))  # type: ignore[arg-type]
         # A Delete or Add of its own is executed as a transaction with one operation.
         run = _Run(view)
-        result = run.operation(request)
+        results: list[OperationResult] = []
+        run.operations((request,), results)
         run.finish()
-        return _encode(result)
+        return _encode(results[0])
     except Refused as refusal:
         return refused(refusal)
     except Unavailable:
@@ -125,8 +131,7 @@ def _put_alone(view: Overlay, put: Put) -> PutResult:
             view.leases.check_room(put.lease, 1)
         else:
             LeaseMoves(view.leases, view.get).write(key, before, put.lease, len(record))
-    view.write(key, record, before, revision)
-    view.revision = revision
+    view.write({key: record}, {key: before})
     if put.prev and before is not None:
         return PutResult(revision, record_of(key, before))
     return PutResult(revision)
@@ -143,17 +148,15 @@ def end_lease(view: Overlay, lease_id: int) -> int:
 
     Raises `Refused(lease_not_found)`, or `Unavailable(overloaded)` if the entry has no budget left.
     """
-    keys = sorted(view.leases.need(lease_id).keys)
+    keys = view.leases.keys_of(lease_id)
     view.budget.begin()
-    revision = view.revision + 1
+    replaced: Pending = {}
     size_bytes = 0
     for key in keys:
-        before = view.get(key)
+        before = replaced[key] = view.get(key)
         assert before is not None, f"{key!r} is under lease {lease_id}, but there is no such record"
         size_bytes += len(key) + len(before)
-        view.write(key, None, before, revision)
-    if keys:
-        view.revision = revision
+    view.write(dict.fromkeys(keys), replaced)
     view.budget.end_lease(len(keys), size_bytes)
     view.leases.end(lease_id)
     return len(keys)
@@ -200,49 +203,54 @@ class _Run:
             if not holds(self._view, compare):
                 succeeded = False
                 break
-        results = []
-        position = 0
+        results: list[OperationResult] = []
         try:
-            for operation in txn.success if succeeded else txn.failure:
-                results.append(self.operation(operation))
-                position += 1
+            self.operations(txn.success if succeeded else txn.failure, results)
         except Refused as refusal:
-            refusal.operation = (position, *refusal.operation)
+            refusal.operation = (len(results), *refusal.operation)
             raise
         return TxnResult(self._revision_so_far(), succeeded, tuple(results))
 
-    def operation(self, operation: Operation) -> PutResult | DeleteResult | RangeResult | AddResult | TxnResult:
+    def operations(self, operations: tuple[Operation, ...], results: list[OperationResult]) -> None:
+        """Run operations in order, and add their results to `results`. Raises `Refused`."""
         # Put and Add are written out here, because most operations of a busy store are of these kinds.
-        kind = type(operation)
-        if kind is Put:
-            key = operation.key  # type: ignore[union-attr]
-            before = self._before[key] = self._view.get(key)
-            if before is not None and len(before) >= LARGE_BYTES:
-                count_replaced(self._view, key, before)
-            packed = _put_record(operation, before, self._revision)  # type: ignore[arg-type]
-            if self._lease_moves is not None or operation.lease:  # type: ignore[union-attr]
-                self._move_to_lease(operation.lease, key, before, len(packed))  # type: ignore[union-attr]
-            self._writes[key] = packed
-            if operation.prev and before is not None:  # type: ignore[union-attr]
-                return PutResult(self._revision, self._returned(key, before))
-            return PutResult(self._revision)
-        if kind is Add:
-            key = operation.key  # type: ignore[union-attr]
-            before = self._before[key] = self._view.get(key)
-            if before is not None and len(before) >= LARGE_BYTES:
-                count_replaced(self._view, key, before)
-            number = sum_after(operation, None if before is None else before[HEADER_BYTES:])  # type: ignore[arg-type]
-            self._writes[key] = next_record(before, b"%d" % number, self._revision)
-            return AddResult(self._revision, number)
-        if kind is Delete:
-            return self._delete(operation)  # type: ignore[arg-type]
-        if kind is Range:
-            result = read_range(self._view, operation, self._writes)  # type: ignore[arg-type]
-            for record in result.records:
-                self._count(record)
-            return result
-        assert isinstance(operation, Txn)
-        return self.transaction(operation)
+        get, writes, replaced, revision = self._view.get, self._writes, self._before, self._revision
+        was_put = PutResult(revision)
+        for operation in operations:
+            if type(operation) is Put:
+                key, lease = operation.key, operation.lease
+                before = replaced[key] = get(key)
+                if before is None:
+                    packed = pack_header(FORMAT, revision, revision, 1, lease) + operation.value
+                else:
+                    if len(before) >= LARGE_BYTES:
+                        count_replaced(self._view, key, before)
+                    packed = _put_record(operation, before, revision)
+                if lease or before is not None:
+                    self._move_to_lease(lease, key, before, len(packed))
+                writes[key] = packed
+                if operation.prev and before is not None:
+                    results.append(PutResult(revision, self._returned(key, before)))
+                else:
+                    results.append(was_put)
+            elif type(operation) is Add:
+                key = operation.key
+                before = replaced[key] = get(key)
+                if before is not None and len(before) >= LARGE_BYTES:
+                    count_replaced(self._view, key, before)
+                number = sum_after(operation, None if before is None else before[HEADER_BYTES:])
+                writes[key] = next_record(before, b"%d" % number, revision)
+                results.append(AddResult(revision, number))
+            elif type(operation) is Delete:
+                results.append(self._delete(operation))
+            elif type(operation) is Range:
+                found = read_range(self._view, operation, writes)
+                for record in found.records:
+                    self._count(record)
+                results.append(found)
+            else:
+                assert isinstance(operation, Txn)
+                results.append(self.transaction(operation))
 
     def _delete(self, delete: Delete) -> DeleteResult:
         deleted = 0
@@ -294,12 +302,7 @@ class _Run:
             raise _result_too_large()
 
     def finish(self) -> None:
-        writes = self._writes
-        if writes:
-            view, revision, before = self._view, self._revision, self._before
-            for key, record in writes.items():
-                view.write(key, record, before[key], revision)
-            view.revision = revision
+        self._view.write(self._writes, self._before)
 
 
 def _result_too_large() -> Refused:
@@ -387,15 +390,13 @@ def _written_by(operation: Operation, depth: int) -> _Written:
 def holds(view: Overlay, compare: Compare) -> bool:
     """Return True if the condition holds. Raises `Refused(invalid_request)` if its operand is of the wrong type."""
     target, operand = compare.target, compare.operand
-    if isinstance(operand, bytes) is not (target is Target.VALUE):
+    if isinstance(operand, bytes) is not (target is _VALUE):
         raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request")
     if compare.end is None:
         packed = view.get(compare.key)
-        count_read(view, compare.key, packed)
-        if target is Target.COUNT:
-            return _related(0 if packed is None else 1, operand, compare.relation)
         if packed is None:
-            return target is not Target.VALUE and _related(0, operand, compare.relation)
+            return target is not _VALUE and _related(0, operand, compare.relation)
+        count_read(view, compare.key, packed)
         return _related(_compared_part(packed, target), operand, compare.relation)
     view.budget.begin()
     pairs = view.budget.scanning(view.scan(compare.key, compare.end))
@@ -412,25 +413,23 @@ def count_read(view: Overlay, key: bytes, packed: bytes | None) -> None:
 
 
 def _compared_part(packed: bytes, target: Target) -> bytes | int | None:
-    if target is Target.VALUE:
+    if target in _IN_HEADER:
+        number: int = unpack_header(packed)[_IN_HEADER[target]]
+        return number
+    if target is _VALUE:
         return packed[HEADER_BYTES:]
-    if target is Target.NUMBER:
-        try:
-            return parse_number(packed[HEADER_BYTES:])
-        except Refused:
-            return None  # a value that is not a number makes every compare false
-    _, create_revision, mod_revision, version, lease = unpack_header(packed)
-    if target is Target.VERSION:
-        return version
-    if target is Target.CREATE_REVISION:
-        return create_revision
-    return mod_revision if target is Target.MOD_REVISION else lease
+    if target is Target.COUNT:
+        return 1
+    try:
+        return parse_number(packed[HEADER_BYTES:])
+    except Refused:
+        return None  # a value that is not a number makes every compare false
 
 
 def _related(left: bytes | int | None, right: bytes | int, relation: Relation) -> bool:
     if left is None:
         return False
-    if relation is Relation.EQUAL:
+    if relation is _EQUAL:
         return left == right
     if relation is Relation.NOT_EQUAL:
         return left != right

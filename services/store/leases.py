@@ -16,9 +16,8 @@ from typing import Final
 
 import kvstore
 
-# When a log entry puts a record under a lease, every node copies the lease's list of records. With 10,000 records that
-# takes some 150 µs for each entry. With 1,000 records, one request in a thousand waits for a new lease, and half a
-# million leases are enough for 5,000 requests a second all day.
+# When a lease ends, one log entry deletes all its records, and other requests wait for that. With 1,000 records, one
+# request in a thousand waits for a new lease, and half a million leases are enough for 5,000 requests a second all day.
 LEASE_RECORDS_MAX: Final = 1000
 
 # All leases of this process. A refusal does not say which lease is gone, so `forget_lost` replaces all of them.

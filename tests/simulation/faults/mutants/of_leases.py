@@ -37,7 +37,10 @@ def records_outlive_their_lease(patches: Patches) -> None:
     patches.rewrite(
         txn,
         "end_lease",
-        ("view.write(key, None, before, revision)", "del view.leases.need(lease_id).keys[key]"),
+        (
+            "view.write(dict.fromkeys(keys), replaced)",
+            "[view.leases.written(key, None, replaced[key]) for key in keys]",
+        ),
     )
 
 
