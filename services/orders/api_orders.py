@@ -22,7 +22,9 @@ from services.orders.records import (
     address_key,
     decode_event,
     decode_order,
+    event_key,
     events_of,
+    first_event,
     order_key,
 )
 from services.orders.search import AttentionCode, OrderQuery, OrderSearch
@@ -215,8 +217,9 @@ class OrderEndpoints:
     @get("/v1/orders/{id}/events", {200: Page[EventBody]}, access=Access.SIGNED_IN)
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
         """List the events of an order, the newest first"""
-        await self._order(call, id)
-        page = await page_of(self._store, events_of(id), query, reverse=True)
+        order, _ = await self._order(call, id)
+        first = kvstore.Record(event_key(id, 1), encode(first_event(order)), 0, 0, 0) if order.events else None
+        page = await page_of(self._store, events_of(id), query, reverse=True, lowest=first)
         events = [event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data]
         return json_response(encode(page.showing(events)))
 
@@ -235,8 +238,8 @@ class OrderEndpoints:
 
         The stream ends when the token expires or the session ends. Then open a new one with a new token.
         """
-        await self._order(call, id)
-        return await self._feed.stream(call.request, call.caller, id)
+        order, _ = await self._order(call, id)
+        return await self._feed.stream(call.request, call.caller, order)
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
         record = await self._store.get(order_key(order_id))

@@ -248,6 +248,32 @@ def order_body(order: Order) -> bytes:
     return encode(order_of(order))
 
 
+def placed_body(order: Order, expires_ms: int) -> bytes:
+    """Return the body that `order_body` returned when the order was placed, whatever has happened to it since.
+
+    `expires_ms` is the time to pay that the order had then. The other fields that are used here never change."""
+    lines = [
+        OrderLineBody(one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0) for one in order.lines
+    ]
+    # With more than 15 named arguments, Python would first build a dict of them.
+    body = OrderBody(
+        order.id,
+        order.number,
+        order.user_id,
+        order.first_state,
+        payment_status=PaymentStatus.NONE if order.total else PaymentStatus.PAID,
+        fulfilment_status=FulfilmentStatus.NONE,
+        currency=order.currency,
+        lines=tuple(lines),
+        total=order.total,
+        created_at=timestamp(order.created_ms),
+        expires_at=timestamp(expires_ms) if order.total else None,
+        cart_id=order.cart_id or None,
+        return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None,
+    )  # fmt: skip
+    return encode(body)
+
+
 _PARTS: Final[dict[type[Part], type[Struct]]] = {
     Payment: PaymentBody, Refund: RefundBody, Shipment: ShipmentBody, Return: ReturnBody,
 }  # fmt: skip

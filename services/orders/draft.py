@@ -209,8 +209,9 @@ class Draft:
         """Add an event, with the order's next number."""
         seq = self.order.events + 1
         self.set(events=seq)
-        event = _event(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
-        self._writes[event.key] = event
+        key = event_key(self.order.id, seq)
+        event = EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor)
+        self._writes[key] = kvstore.Put(key, encode(event))
 
     def want_attention(self, code: str) -> None:
         """Ask staff to look at the order, for the reason `code`. Customers see the event without the code. If the code
@@ -323,26 +324,21 @@ class Draft:
 
 
 def creation(order: Order, ship_to: bytes) -> list[kvstore.Operation]:
-    """Return the writes of a new order: its record, its index entries, its first event, its address, and the step for
-    its expiry. `ship_to` is a `ShipTo` as it is stored, or empty. The caller adds the stock, and a comparison that the
-    order's id is free.
+    """Return the writes of a new order: its record, its index entries, its address, and the step for its expiry.
+    `ship_to` is a `ShipTo` as it is stored, or empty. The caller adds the stock, and a comparison that the order's id
+    is free.
 
     A `Draft` could write the same, but that would make placing an order a fifth slower."""
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), encode(order)),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), b""),
-        _event(EventRecord(order.id, order.events, f"order.{order.state}", order.created_ms)),
     ]
     if order.state is OrderState.PENDING_PAYMENT:
         writes.append(steps.put(EXPIRY_STEP, str(order.id), due_ms=order.expires_ms))
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     return writes
-
-
-def _event(event: EventRecord) -> kvstore.Put:
-    return kvstore.Put(event_key(event.order_id, event.seq), encode(event))
 
 
 def payment_subject(order_id: int, attempt: int) -> str:

@@ -23,7 +23,7 @@ from aiohttp import web
 
 import kvstore
 from services.orders.bodies import event_of
-from services.orders.records import EventRecord, decode_event, event_key, events_of
+from services.orders.records import EventRecord, Order, decode_event, event_key, events_of, first_event
 from services.problems import Problem
 from services.store.records import encode
 from services.web.answers import add_headers
@@ -58,7 +58,7 @@ class EventFeed:
         # If the process may have few connections, half of them stay free for other requests.
         self._streams_max = min(STREAMS_MAX, connections_max() // 2)
 
-    async def stream(self, request: web.Request, caller: Caller, order_id: int) -> web.StreamResponse:
+    async def stream(self, request: web.Request, caller: Caller, order: Order) -> web.StreamResponse:
         """Serve a stream until the client leaves or may no longer read it, or until the process stops. Raises
         `Problem`: `overloaded`, `too_many_streams`, `malformed_request`."""
         after = _last_event_id(request)
@@ -72,7 +72,7 @@ class EventFeed:
         self._streams += 1
         self._open[caller.user_id] = [*theirs, request]
         try:
-            return await self._serve(request, caller, order_id, after)
+            return await self._serve(request, caller, order, after)
         finally:
             self._streams -= 1
             others = [other for other in self._open[caller.user_id] if other is not request]
@@ -81,10 +81,11 @@ class EventFeed:
             else:
                 del self._open[caller.user_id]
 
-    async def _serve(self, request: web.Request, caller: Caller, order_id: int, after: int) -> web.StreamResponse:
-        # Read before the answer begins: if the store is away, the client still gets a 503.
-        if after > 0 and await self._store.get(event_key(order_id, after)) is None:
+    async def _serve(self, request: web.Request, caller: Caller, order: Order, after: int) -> web.StreamResponse:
+        order_id = order.id
+        if after > order.events:
             raise Problem("malformed_request", f"The order has no event {after}, which Last-Event-ID names")
+        # Read before the answer begins: if the store is away, the client still gets a 503.
         found = await self._read(order_id, after)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         add_headers(response, request)
@@ -92,6 +93,8 @@ class EventFeed:
             await response.prepare(request)
             began_to_stream(request)
             await _write(response, b"retry: %d\n\n" % RETRY_MS)
+            if order.events and not after and not (found.records and found.records[0].key == event_key(order_id, 1)):
+                await _write(response, _frame(first_event(order)))
             while True:
                 for record in found.records:
                     event = decode_event(record.value)

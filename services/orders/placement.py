@@ -10,8 +10,8 @@ It writes
 - the stock of each product: `Add(on_hand, -quantity, min=…)` and `Add(reserved, +quantity, max=…)`. The quantities of
   one product are summed first. If there is too little stock, the store refuses the whole transaction. The bounds also
   make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`);
-- the order with its prices, its delivery address, its index entries, its first event, and the step for its expiry;
-- the cart as ordered, and the idempotency record with the answer.
+- the order with its prices, its delivery address, its index entries, and the step for its expiry;
+- the cart as ordered, and the idempotency record. The answer to a copy of the request is made again from the order.
 
 An order that costs nothing is confirmed at once, and its stock is allocated.
 
@@ -22,7 +22,8 @@ fail.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar
+from operator import attrgetter
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -41,7 +42,7 @@ from services.catalogue.catalogue import Catalogue, StoredProduct
 from services.catalogue.limits import Limits
 from services.catalogue.records import QUANTITY_MAX, Sku, allocated_key
 from services.catalogue.search import Currency
-from services.orders.bodies import order_body
+from services.orders.bodies import placed_body
 from services.orders.draft import creation
 from services.orders.records import (
     LINES_MAX,
@@ -50,6 +51,7 @@ from services.orders.records import (
     OrderLine,
     ShipTo,
     StockHeld,
+    decode_order,
     order_key,
 )
 from services.orders.states import ORDER, OrderEvent
@@ -62,6 +64,9 @@ from services.store.personal_data import SHOP, personal_data
 from services.store.records import record_of
 from services.users.addresses import AddressInput, checked_address
 from services.web.bodies import RequestBody
+
+_PLENTY: Final = attrgetter("plenty")
+_PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
 
 
 class LineItemInput(RequestBody, frozen=True):
@@ -141,7 +146,8 @@ class OrderPlacement:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         if given.ship_to is not UNSET:
             given = msgspec.structs.replace(given, ship_to=checked_address(given.ship_to, "/ship_to"))
-        is_first, products = True, list[StoredProduct]()
+        is_first = True
+        products: list[StoredProduct] = []
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given
@@ -161,7 +167,7 @@ class OrderPlacement:
                     requested = await self._requested_lines(given, user_id)
                 products, order = await self._price(given, requested, user_id)
             unchanged: list[kvstore.Compare] = []
-            if not all(stored.plenty for stored in products):
+            if not all(map(_PLENTY, products)):
                 unchanged = self._unpaid.first_order(order, products)
                 if not unchanged:
                     products, unchanged = await self._unpaid.allow(order, products)
@@ -170,7 +176,13 @@ class OrderPlacement:
                 ship_to = await self._personal.encode(ShipTo(**msgspec.structs.asdict(given.ship_to)), SHOP)
             return self._attempt(ship_to, requested, products, order, unchanged)
 
-        return await command.run(self._store, prepare)
+        return await command.run(self._store, prepare, self._first_answer)
+
+    async def _first_answer(self, order_id: int, expires_ms: int) -> bytes:
+        """Return the body with which an order was answered when it was placed."""
+        record = await self._store.get(order_key(order_id))
+        assert record is not None, "one transaction writes an order and its answer, and orders are never deleted"
+        return placed_body(decode_order(record.value), expires_ms)
 
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
         """Return the lines with their SKUs as the shop typed them."""
@@ -194,24 +206,13 @@ class OrderPlacement:
             raise field_problem("/cart_id", "cart_empty", "Put something into the cart first", problem="cart_empty")
         return RequestedLines(cart.lines, stored, await self._carts.lease())
 
-    async def _products(self, skus: list[str], requested: RequestedLines) -> list[StoredProduct]:
-        """Return the products, from the cache if possible. Raises `Problem`: `unknown_product`, `product_unavailable`,
-        `product_changed`."""
-        missing = [sku for sku in skus if self._catalogue.cached(sku) is None]
-        if missing:
-            await self._catalogue.load(missing)
+    async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredProduct]:
+        """Return the products, and read those that are not cached. Raises `Problem` `unknown_product`."""
+        await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
         products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
         if len(products) < len(skus):
             unknown = set(skus) - {stored.product.sku for stored in products}
             raise _line_problem("unknown_product", "There is no product {}", unknown, requested)
-        archived = {stored.product.sku for stored in products if not stored.product.is_active}
-        if archived:
-            raise _line_problem("product_unavailable", "{} is not for sale any more", archived, requested)
-        if any(line.name for line in requested.lines):
-            names = {stored.product.sku: stored.product.name for stored in products}
-            changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
-            if changed:
-                raise _line_problem("product_changed", "{} has another name now: show it again", changed, requested)
         return products
 
     async def _price(
@@ -221,7 +222,11 @@ class OrderPlacement:
         demand: dict[str, int] = {}
         for line in requested.lines:
             demand[line.sku] = demand.get(line.sku, 0) + line.quantity
-        products = await self._products(sorted(demand), requested)
+        skus = sorted(demand)
+        products = list(filter(None, map(self._catalogue.cached, skus)))
+        if len(products) < len(skus):
+            products = await self._load(skus, requested)
+        _check_for_sale(products, requested)
         order = self._order(products, demand, user_id, requested)
         if given.expected_total not in (UNSET, order.total):
             raise _total_changed(order, "expected_total")
@@ -254,14 +259,11 @@ class OrderPlacement:
         if total > TOTAL_MAX:
             raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
         order_id, now = self._ids.next(), now_ms()
-        state = ORDER.next(None, OrderEvent.PLACE)
-        if total == 0:
-            state = ORDER.next(state, OrderEvent.PAY)
         return Order(
             id=order_id,
             number=order_number(order_id),
             user_id=user_id,
-            state=state,
+            state=_PLACED if total else ORDER.next(_PLACED, OrderEvent.PAY),
             currency=currency,
             lines=tuple(lines),
             total=total,
@@ -311,8 +313,24 @@ class OrderPlacement:
             if order.total and unchanged:
                 self._unpaid.learn(products, result.results)
 
-        answer = Answer(201, order_body(order), f"/v1/orders/{order.id}")
+        body = placed_body(order, order.expires_ms)
+        answer = Answer(201, body, f"/v1/orders/{order.id}", recipe=(order.id, order.expires_ms))
         return Attempt(answer, compare, success, [stored.read for stored in products], refused, done)
+
+
+def _check_for_sale(products: Sequence[StoredProduct], requested: RequestedLines) -> None:
+    """Raise `Problem` unless the products are sold as the customer saw them: `product_unavailable`,
+    `product_changed`."""
+    names: dict[str, str] = {}
+    for stored in products:
+        if stored.product.is_active:
+            names[stored.product.sku] = stored.product.name
+    if len(names) < len(products):
+        archived = {stored.product.sku for stored in products} - names.keys()
+        raise _line_problem("product_unavailable", "{} is not for sale any more", archived, requested)
+    changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
+    if changed:
+        raise _line_problem("product_changed", "{} has another name now: show it again", changed, requested)
 
 
 def _total_changed(order: Order, field: str) -> Problem:

@@ -7,7 +7,7 @@
 | `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
 | `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
 | `order-address/{order}` | `ShipTo` |
-| `order-event/{order}/{seq}` | `EventRecord` |
+| `order-event/{order}/{seq}` | `EventRecord`, from the second event on: see `first_event` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
@@ -16,6 +16,8 @@
 The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
 digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,
 begins the part's key.
+
+Some records leave out the fields that have their default value. So a default must never change.
 
 Money is an integer of minor units (cents), with a currency. There are no floats. `services/catalogue/records.py` has
 the records of products and stock.
@@ -60,7 +62,7 @@ class StockHeld(StrEnum):
     NONE = "none"
 
 
-class OrderLine(Struct, frozen=True, gc=False):
+class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     """One product in an order, as it was when the order was placed, and the progress of its pieces.
 
     - `shipped`: pieces that are on their way or delivered.
@@ -92,7 +94,7 @@ class OrderLine(Struct, frozen=True, gc=False):
         return self.open - self.unheld
 
 
-class Order(Struct, frozen=True, tag_field="v", tag=1):
+class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """An order. Every change of an order or of one of its parts also writes this record, and compares its revision. So
     changes of one order follow each other.
 
@@ -139,6 +141,11 @@ class Order(Struct, frozen=True, tag_field="v", tag=1):
         if self.state is OrderState.CONFIRMED:
             return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
         return self.state is OrderState.PENDING_PAYMENT
+
+    @property
+    def first_state(self) -> OrderState:
+        """The state in which the order was placed."""
+        return OrderState.PENDING_PAYMENT if self.total else OrderState.CONFIRMED
 
     @property
     def attention_codes(self) -> tuple[str, ...]:
@@ -328,7 +335,7 @@ Part = Payment | Refund | Shipment | Return
 P = TypeVar("P", bound=Part)
 
 
-class EventRecord(Struct, frozen=True, tag_field="v", tag=1):
+class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """Something that happened to an order, for its owner and for staff. `type` names the thing and its new state:
     `order.confirmed`, `payment.failed`. `actor` is the user who gave the command, or 0 for a worker. Only staff see
     it."""
@@ -339,6 +346,12 @@ class EventRecord(Struct, frozen=True, tag_field="v", tag=1):
     at_ms: int
     data: dict[str, Any] = {}
     actor: int = 0
+
+
+def first_event(order: Order) -> EventRecord:
+    """Return the event of the order's placement. It has no record, because the order says the same. Older versions have
+    written one."""
+    return EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)
 
 
 class InboxMark(Struct, frozen=True, tag_field="v", tag=1):

@@ -23,6 +23,7 @@ Rules:
    as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
 5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
    audit log (`audit_log.py`). For a command of a customer, this costs nothing.
+6. If the body of an answer can be made again from other records, a few numbers are stored instead (`Answer.recipe`).
 """
 
 from __future__ import annotations
@@ -61,19 +62,31 @@ class CommandRecord(Struct, frozen=True, tag_field="v", tag=1):
     created_ms: int
 
 
-_decode = msgspec.json.Decoder(CommandRecord).decode
+class ShortRecord(Struct, frozen=True, tag_field="v", tag=2):
+    """The record of a command whose answer is made again from `recipe`. Older versions refuse to read it, so they never
+    answer with a wrong body."""
+
+    fingerprint: str
+    status: int
+    location: str
+    recipe: tuple[int, ...]
+
+
+_decode: Callable[[bytes], CommandRecord | ShortRecord] = msgspec.json.Decoder(CommandRecord | ShortRecord).decode
 _encode_body = msgspec.msgpack.Encoder().encode
 
 
 class Answer(Struct, frozen=True):
     """The answer to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
-    `is_repeated` is true if the answer comes from the record of an earlier copy."""
+    `is_repeated` is true if the answer comes from the record of an earlier copy. `recipe` has the arguments with which
+    a `MakeBody` returns the same body."""
 
     status: int
     body: bytes
     location: str = ""
     is_repeated: bool = False
     is_personal: bool = False
+    recipe: tuple[int, ...] = ()
 
 
 class Attempt(Struct, frozen=True):
@@ -95,6 +108,7 @@ class Attempt(Struct, frozen=True):
 
 
 Prepare = Callable[[Sequence[kvstore.RangeResult]], Awaitable[Attempt]]
+MakeBody = Callable[..., Awaitable[bytes]]
 
 
 class Command:
@@ -123,10 +137,12 @@ class Command:
         self._personal = personal
         self._request_id = request_id
 
-    async def run(self, store: kvstore.Client, prepare: Prepare) -> Answer:
+    async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Answer:
         """Carry the command out once, and return its answer. `prepare` is called before each attempt, with the records
         that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`, `contended`,
-        and `invalid_token` if the session of a member of staff has ended."""
+        and `invalid_token` if the session of a member of staff has ended.
+
+        If an answer may have a `recipe`, give `make_body`."""
         found: Sequence[kvstore.RangeResult] = ()
         compared, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
         if staff is not None:
@@ -136,7 +152,7 @@ class Command:
             try:
                 attempt = await prepare(found)
             except Problem as problem:
-                return await self._refuse(store, problem)
+                return await self._refuse(store, problem, make_body)
             success = [*attempt.success, await self._put(attempt.answer)]
             if staff is not None:
                 success += await self._audit.puts_by(staff, attempt.change, attempt.answer.location)
@@ -147,7 +163,7 @@ class Command:
                     raise
                 refused = attempt.refused(refusal)
                 if refused is not None:
-                    return await self._refuse(store, refused)
+                    return await self._refuse(store, refused, make_body)
                 found = ()  # the next attempt must not learn old records again
                 continue
             if result.succeeded:
@@ -159,10 +175,10 @@ class Command:
                 staff.check(others.pop(0))
             found = others
             if answered.records:
-                return await self._repeat(answered.records[0])
+                return await self._repeat(answered.records[0], make_body)
         raise Problem("contended", "Other requests kept changing the same records. This one changed nothing: try again")
 
-    async def _refuse(self, store: kvstore.Client, problem: Problem) -> Answer:
+    async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Answer:
         """Store the problem as the answer, and raise it. If another copy was answered meanwhile, return its answer."""
         if problem.retryable or not problem.is_kept:
             raise problem
@@ -170,20 +186,26 @@ class Command:
         result = await store.txn([kvstore.absent(self.key)], [await self._put(answer)], [kvstore.Range(self.key)])
         if result.succeeded:
             raise problem
-        return await self._repeat(result.ranges[0].records[0])
+        return await self._repeat(result.ranges[0].records[0], make_body)
 
     async def _put(self, answer: Answer) -> kvstore.Put:
-        body = answer.body
-        if answer.is_personal:
-            body = await self._personal.seal_json(body)
-        record = CommandRecord(await self._fingerprint(), answer.status, answer.location, Raw(body), now_ms())
+        record: CommandRecord | ShortRecord
+        if answer.recipe:
+            record = ShortRecord(await self._fingerprint(), answer.status, answer.location, answer.recipe)
+        else:
+            body = await self._personal.seal_json(answer.body) if answer.is_personal else answer.body
+            record = CommandRecord(await self._fingerprint(), answer.status, answer.location, Raw(body), now_ms())
         return kvstore.Put(self.key, encode(record), lease=self._lease)
 
-    async def _repeat(self, record: kvstore.Record) -> Answer:
+    async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Answer:
         stored = _decode(record.value)
         if not await self._has_fingerprint(stored.fingerprint):
             raise Problem("idempotency_key_reused", "Use a new Idempotency-Key for another request")
-        body = await self._personal.open_json(bytes(stored.body))
+        if isinstance(stored, ShortRecord):
+            assert make_body is not None, "a key counts for one endpoint, and that one has given the recipe"
+            body = await make_body(*stored.recipe)
+        else:
+            body = await self._personal.open_json(bytes(stored.body))
         return Answer(stored.status, body, stored.location, is_repeated=True)
 
     async def _fingerprint(self) -> str:

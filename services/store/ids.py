@@ -14,10 +14,11 @@ every swap of two neighbours.
 
 from __future__ import annotations
 
-import secrets
+import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Annotated, Final
 
 from msgspec import Meta
@@ -39,12 +40,16 @@ Moment = Annotated[
 ]
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EPOCH_MS: Final = 1_735_689_600_000  # 2025-01-01T00:00:00Z
+_MILLISECONDS: Final = tuple(f".{number:03d}Z" for number in range(1000))
 _CHANCE_BITS: Final = 12
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _VALUES: Final = {character: value for value, character in enumerate(_ALPHABET)}
 _DIGITS: Final = 11  # 55 bits, for 53
 # The products of 2 and each element of GF(2^5), modulo x^5 + x^2 + 1.
 _DOUBLED: Final = tuple(2 * value if value < 16 else 2 * value ^ 0b100101 for value in range(32))
+
+random_bits: Final = random.Random().getrandbits  # noqa: S311
+"""Returns a random number with this many bits, without a system call. It is for names that need not be secret."""
 
 
 def now_ms() -> int:
@@ -54,7 +59,12 @@ def now_ms() -> int:
 
 def timestamp(moment_ms: int) -> str:
     """Return the moment as RFC 3339 writes it, in UTC and with milliseconds."""
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(moment_ms // 1000)) + f".{moment_ms % 1000:03d}Z"
+    return _second(moment_ms // 1000) + _MILLISECONDS[moment_ms % 1000]
+
+
+@lru_cache(maxsize=64)  # new orders need this second, and the one in which they expire
+def _second(moment_s: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(moment_s))
 
 
 def parse_moment(text: str) -> int | None:
@@ -77,7 +87,7 @@ class Ids:
 
     __slots__ = ("_chance", "_clock_ms", "_last")
 
-    def __init__(self, clock_ms: Callable[[], int] = now_ms, chance: Callable[[int], int] = secrets.randbits) -> None:
+    def __init__(self, clock_ms: Callable[[], int] = now_ms, chance: Callable[[int], int] = random_bits) -> None:
         self._clock_ms = clock_ms
         self._chance = chance
         self._last = 0
@@ -105,10 +115,18 @@ def parse_id(text: str) -> int | None:
 def order_number(order_id: int) -> str:
     """Return the number that people use for the order."""
     assert 0 < order_id <= ID_MAX, order_id
-    digits = [(order_id >> (5 * place)) & 31 for place in range(_DIGITS - 1, -1, -1)]
-    digits.append(_check_digit(digits))
+    high, low = divmod(order_id, 1 << 15)
+    start, interim = _start_of_number(high)
+    first, second, third = digits = low >> 10, low >> 5 & 31, low & 31
+    return f"{start}{_ALPHABET[first]}{_ALPHABET[second]}{_ALPHABET[third]}{_ALPHABET[_check_digit(digits, interim)]}"
+
+
+@lru_cache(maxsize=1)  # it is the same for all orders of 8 ms
+def _start_of_number(high_bits: int) -> tuple[str, int]:
+    """Return the first two groups of an order's number, and their check digit."""
+    digits = [high_bits >> shift & 31 for shift in range(35, -1, -5)]
     text = "".join([_ALPHABET[digit] for digit in digits])
-    return f"{text[:4]}-{text[4:8]}-{text[8:]}"
+    return f"{text[:4]}-{text[4:]}-", _check_digit(digits)
 
 
 def parse_order_number(text: str) -> int | None:
@@ -123,10 +141,9 @@ def parse_order_number(text: str) -> int | None:
     return value if _check_digit(digits) == 0 and 0 < value <= ID_MAX else None
 
 
-def _check_digit(digits: list[int]) -> int:
+def _check_digit(digits: Iterable[int], interim: int = 0) -> int:
     """Return Damm's check digit with x ∘ y = 2·(x + y) in GF(2^5). For digits that end in their check digit, the result
-    is 0."""
-    interim = 0
+    is 0. `interim` is the check digit of the digits before these."""
     for digit in digits:
         interim = _DOUBLED[interim ^ digit]
     return interim

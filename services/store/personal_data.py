@@ -46,6 +46,8 @@ from typing import Final, NamedTuple
 import msgspec
 import structlog
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.hmac import HMAC
 from msgspec import Struct
 
 import kvstore
@@ -105,6 +107,7 @@ class _Keys(NamedTuple):
     secrets: _Secrets
     shop: DataKey
     hiding: AESSIV
+    naming: HMAC  # to copy it is much faster than to make a new one
     stored: ShopKeys
     are_locked: bool
 
@@ -170,14 +173,17 @@ class PersonalData:
     async def decode(self, kind: type[R], value: bytes) -> R:
         """Return a stored record. If its owner was erased, the personal fields are blank. Raises `Unreadable`, and
         `msgspec.DecodeError`."""
-        return (await self.decode_all(kind, (value,)))[0]
+        part = sealed_part(value)
+        if part is None:
+            return unseal(kind, value, None, None)
+        return unseal(kind, value, part, self._known(part.owner) or (await self._load({part.owner}))[part.owner])
 
     async def decode_all(self, kind: type[R], values: Sequence[bytes]) -> list[R]:
         """Return stored records, as `decode` does. All missing keys are read with one request."""
         parts = [sealed_part(value) for value in values]
         known = await self._load({part.owner for part in parts if part is not None})
         keys = [known[part.owner] if part is not None else None for part in parts]
-        return [unseal(kind, value, key) for value, key in zip(values, keys, strict=True)]
+        return [unseal(kind, *one) for one in zip(values, parts, keys, strict=True)]
 
     async def seal_text(self, text: str, owner: int) -> str:
         """Return a text that is encrypted for `owner`, for a place outside of records."""
@@ -212,7 +218,9 @@ class PersonalData:
         keys = await self._shop_keys()
         if keys is None:
             return None
-        return hmac.digest(keys.secrets.names, text.encode("utf-8", "replace"), "sha256")[:_PSEUDONYM_BYTES].hex()
+        naming = keys.naming.copy()
+        naming.update(text.encode("utf-8", "replace"))
+        return naming.finalize()[:_PSEUDONYM_BYTES].hex()
 
     async def hide(self, text: str) -> str:
         """Return a name for a text, as `pseudonym` does, but `show` can turn it back. If the store is not encrypted,
@@ -441,7 +449,7 @@ class PersonalData:
                 return self._keys._replace(stored=stored, are_locked=are_locked)
         made = _decode_secrets(await open_master_key(may_make=False).unwrap(stored.wrapped))
         hiding = AESSIV(hmac.digest(made.names, b"hide", "sha512"))
-        return _Keys(made, DataKey(SHOP, made.shop), hiding, stored, are_locked)
+        return _Keys(made, DataKey(SHOP, made.shop), hiding, HMAC(made.names, SHA256()), stored, are_locked)
 
     async def _is_new(self) -> bool:
         """Return whether nobody has ever had an account. Then nobody has ordered anything either."""

@@ -102,10 +102,9 @@ def is_clear(kind: type[Struct], value: bytes) -> bool:
     return sealed_part(value) is None and not is_blank(msgspec.json.decode(value, type=kind))
 
 
-def unseal(kind: type[R], value: bytes, key: DataKey | None) -> R:
-    """Return a stored record with all its fields. Without a key, the encrypted ones are blank. Raises `Unreadable` and
-    `msgspec.DecodeError`."""
-    sealed = sealed_part(value)
+def unseal(kind: type[R], value: bytes, sealed: Sealed | None, key: DataKey | None) -> R:
+    """Return a stored record with all its fields. `sealed` is its `sealed_part`. Without a key, the encrypted fields
+    are blank. Raises `Unreadable` and `msgspec.DecodeError`."""
     if sealed is not None:
         personal = key.decrypt(sealed.data) if key is not None and sealed.data else _shape_of(kind).blank
         value = value[:-1] + b"," + personal[1:]  # one JSON object from two
@@ -115,7 +114,7 @@ def unseal(kind: type[R], value: bytes, key: DataKey | None) -> R:
 def outline(kind: type[R], value: bytes) -> R:
     """Return a stored record without its encrypted fields: they are blank. Never store this again. Raises
     `msgspec.DecodeError`."""
-    return unseal(kind, value, None)
+    return unseal(kind, value, sealed_part(value), None)
 
 
 def personal_fields(kind: type[Struct]) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from services.users.credentials import no_account
 from services.users.erasure import ExportBody
 from services.users.records import encode
 from services.users.service import UserService
-from services.web.answers import CALLER_ID, json_response
+from services.web.answers import NOTES, json_response
 from services.web.client_addresses import origin_of
 from services.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
 from services.web.etags import check_match, etag, tagged_response
@@ -54,7 +54,7 @@ class AccountApi:
         """
         origin = origin_of(call.request)
         user = await self._accounts.register(body.email, body.password, body.name, body.age, origin)
-        call.request[CALLER_ID] = user.id
+        call.request[NOTES].caller_id = user.id
         return json_response(encode(body_of(AccountBody, user)), 201, {"Location": f"/user/{user.id}"})
 
     @get("/user/{id}", {200: UserBody, 304: None}, access=Access.SIGNED_IN)

@@ -26,7 +26,7 @@ from services.users.bodies import (
 from services.users.records import encode
 from services.users.service import UserService
 from services.users.sessions import GRACE_S, Granted
-from services.web.answers import CALLER_ID, json_response
+from services.web.answers import NOTES, json_response
 from services.web.client_addresses import origin_of
 from services.web.endpoints import Access, Call, delete, get, post
 from services.web.tokens import TOKEN_TTL_S
@@ -115,7 +115,7 @@ class SessionsApi:
         return web.Response(status=204)
 
     async def _answer(self, call: Call, granted: Granted, status: int) -> web.Response:
-        call.request[CALLER_ID] = granted.user_id
+        call.request[NOTES].caller_id = granted.user_id
         token = await self._tokens.issue(granted.user_id, granted.role, granted.session_id)
         left_s = max(0, granted.expires_ms - now_ms()) // 1000
         body = SessionBody(

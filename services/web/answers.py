@@ -5,32 +5,52 @@ from __future__ import annotations
 from typing import Final
 
 from aiohttp import web
+from msgspec import Struct
+from multidict import CIMultiDict, istr
 
 from services.problems import Problem
 from services.store.commands import Answer
+from services.store.ids import random_bits
 
-REQUEST_ID: Final = web.RequestKey("request_id", str)
+
+class Notes(Struct, gc=False):
+    """The facts that a service collects about a request. They are one object, because aiohttp is slow to find out that
+    a request lacks a key."""
+
+    request_id: str
+    caller_id: int | None = None  # the user's id for the access log, if the caller is known
+    limit_headers: dict[str, str] | None = None  # they say how much is left of the client's rate limit
+    is_stream: bool = False
+
+
+NOTES: Final = web.RequestKey("notes", Notes)
 PROBLEM_TYPE: Final = "application/problem+json"
-CALLER_ID: Final = web.RequestKey("caller_id", int)  # the user's id for the access log, if the caller is known
-LIMIT_HEADERS: Final = web.RequestKey("limit_headers", dict[str, str])  # what is left of the client's rate limit
 
 # Every answer has these, unless its handler sets another value.
-_DEFAULTS: Final = {
-    "Cache-Control": "no-store",  # answers change, and many belong to the caller alone
-    "X-Content-Type-Options": "nosniff",  # otherwise, old browsers may run JSON as a script or a page
-    "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
-    "Server": "shop",  # otherwise, aiohttp tells its version, and that of Python
-}
+_DEFAULTS: Final = CIMultiDict(
+    {
+        "Cache-Control": "no-store",  # answers change, and many belong to the caller alone
+        "X-Content-Type-Options": "nosniff",  # otherwise, old browsers may run JSON as a script or a page
+        "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
+        "Server": "shop",  # otherwise, aiohttp tells its version, and that of Python
+    }
+)
+REQUEST_ID_HEADER: Final = istr("X-Request-Id")
+
+
+def new_request_id() -> str:
+    return random_bits(96).to_bytes(12).hex()
 
 
 def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
     """Add the headers that every answer has. A stream needs them early, because it sends its headers before the handler
     ends. For all other answers, the application does it."""
     headers = response.headers
-    for name, value in _DEFAULTS.items():
-        headers.setdefault(name, value)
-    headers["X-Request-Id"] = request[REQUEST_ID]
-    headers.update(request.get(LIMIT_HEADERS, {}))
+    notes = request[NOTES]
+    headers.merge(_DEFAULTS)
+    headers[REQUEST_ID_HEADER] = notes.request_id
+    if notes.limit_headers is not None:
+        headers.update(notes.limit_headers)
 
 
 def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -36,11 +35,19 @@ import kvstore
 from services.problems import PROBLEMS, Problem, ProblemType
 from services.store.refusals import full_store, problem_of
 from services.web import docs_page, tracing
-from services.web.answers import CALLER_ID, REQUEST_ID, add_headers, json_response, problem_response
+from services.web.answers import (
+    NOTES,
+    REQUEST_ID_HEADER,
+    Notes,
+    add_headers,
+    json_response,
+    new_request_id,
+    problem_response,
+)
 from services.web.bodies import BODY_BYTES_MAX
 from services.web.client_addresses import PROXIES, Proxies
 from services.web.endpoints import Api
-from services.web.in_flight import IS_STREAM, STATE, State
+from services.web.in_flight import STATE, State
 from services.web.logs import AccessLog
 from services.web.metrics import CONTENT_TYPE as METRICS_TYPE
 from services.web.metrics import Metrics
@@ -120,10 +127,10 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
     @web.middleware
     async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = time.perf_counter()
-        request_id = request.headers.get("X-Request-Id", "")
-        if not _SANE_REQUEST_ID.match(request_id):
-            request_id = secrets.token_hex(12)
-        request[REQUEST_ID] = request_id
+        request_id = request.headers.get(REQUEST_ID_HEADER)
+        if request_id is None or not _SANE_REQUEST_ID.match(request_id):
+            request_id = new_request_id()
+        notes = request[NOTES] = Notes(request_id)
         trace = tracing.begin(request.headers.get(tracing.HEADER))
         state.in_flight += 1
         metrics.began()
@@ -137,16 +144,15 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
         except Exception as error:
             response = problem_response(_problem_for(error, request, request_id), request.path, request_id)
         finally:
-            if IS_STREAM in request:
+            if notes.is_stream:
                 state.streams -= 1
             else:
                 state.in_flight -= 1
         add_headers(response, request)
         resource = request.match_info.route.resource
-        metrics.ended(request.method, resource.canonical if resource else None, response.status, started)
+        metrics.ended(request.method, None if resource is None else resource.canonical, response.status, started)
         if access_log is not None:
-            user = request.get(CALLER_ID)
-            access_log.add(request.method, request.path, response.status, started, request_id, user, trace)
+            access_log.add(request.method, request.path, response.status, started, request_id, notes.caller_id, trace)
         return response
 
     return frame

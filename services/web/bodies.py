@@ -57,6 +57,9 @@ class BodyReader(Generic[B]):
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
         if "Content-Encoding" in request.headers:  # a few compressed bytes could unpack to more than all memory
             raise Problem("unsupported_media_type", "Send the body without Content-Encoding")
+        content = request.content
+        if content.is_eof() and content.total_bytes <= BODY_BYTES_MAX:  # it has arrived together with the headers
+            return self.decode(content.read_nowait())
         return self.decode(await read_body(request))
 
     def decode(self, raw: bytes) -> B:

@@ -19,7 +19,7 @@ import structlog
 from aiohttp import web
 
 from services.store.audit_log import Origin
-from services.web.answers import REQUEST_ID
+from services.web.answers import NOTES
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -118,7 +118,7 @@ def user_agent(request: web.Request) -> str:
 
 def origin_of(request: web.Request) -> Origin:
     """Return where the request comes from, for the audit log."""
-    return Origin(client_address(request), user_agent(request), request[REQUEST_ID])
+    return Origin(client_address(request), user_agent(request), request[NOTES].request_id)
 
 
 def _network(text: str) -> Network:

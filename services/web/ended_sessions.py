@@ -49,6 +49,10 @@ class EndedSessions:
         self._loaded_at_s = self._loaded_all_at_s = float("-inf")
         self._loading = asyncio.Lock()
 
+    def surely_lacks(self, session_id: str) -> bool:
+        """Return whether this session has not ended, by a copy that is still fresh."""
+        return session_id not in self._ended and self._clock_s() - self._loaded_at_s < LOOK_EVERY_S
+
     async def has(self, session_id: str) -> bool:
         """Return whether this session has ended recently."""
         age_s = self._clock_s() - self._loaded_at_s

@@ -31,6 +31,7 @@ from typing import Any, Final, TypeVar, get_type_hints
 import msgspec
 import structlog
 from aiohttp import web
+from aiohttp.hdrs import AUTHORIZATION
 from msgspec import Meta, Struct
 
 import kvstore
@@ -39,7 +40,7 @@ from services.store.audit_log import StaffRequest
 from services.store.commands import Answer, Command, Commands
 from services.store.ids import Id, parse_id
 from services.store.leases import forget_lost
-from services.web.answers import LIMIT_HEADERS, REQUEST_ID, command_response
+from services.web.answers import NOTES, command_response
 from services.web.bodies import BodyReader, RequestBody, field_error
 from services.web.client_addresses import client_address, counted_client, origin_of
 from services.web.limits import Allowance, Limit
@@ -289,19 +290,21 @@ class Api:
         read_query = _query_reader(declared.query) if declared.query is not None else None
         body_reader = BodyReader(declared.body) if declared.body is not None else None
         all_problems = declared.all_problems
-        allowance, adds = self._allowance, declared.method not in ("GET", "DELETE")
+        allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
+        adds = allowance is not None and declared.method not in ("GET", "DELETE")
         target = _target_of(declared.path)
 
         async def answer(request: web.Request) -> web.StreamResponse:
             call = Call(request, allowance)
             if not anyone or (declared.reads_token and "Authorization" in request.headers):
-                call._caller = await self._caller(request)
+                call._caller = self._tokens.known(request.headers.get(AUTHORIZATION)) or await self._caller(request)
+                request[NOTES].caller_id = call._caller.user_id
             if limit is not None and not declared.signed:
                 client = counted_client(request) if call._caller is None else call._caller.user_id
-                request[LIMIT_HEADERS] = limit.headers(limit.take(client))
+                request[NOTES].limit_headers = limit.headers(limit.take(client))
             if roles is not None and call.caller.role not in roles:
                 raise Problem("forbidden", f"This is for {declared.access}")
-            arguments = {name: read(request.match_info[name]) for name, read in path_readers}
+            arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
             if read_query is not None:
                 arguments["query"] = read_query(request)
             elif request.query_string:
@@ -320,7 +323,7 @@ class Api:
                 body = None
                 if request.can_read_body and not declared.signed:
                     raise Problem("malformed_request", "This request takes no body; send it without one")
-            if declared.condition is Condition.REQUIRED and "If-Match" not in request.headers:
+            if needs_match and "If-Match" not in request.headers:
                 raise Problem("precondition_required", "Send If-Match with the ETag of what you read")
             if adds and call._caller is not None:
                 call.count_change(call._caller.user_id, call._caller.role)
@@ -331,7 +334,7 @@ class Api:
                         canonical = declared.path.format(**arguments) if path_readers else declared.path
                         scope = f"{call.caller.user_id} {request.method} {canonical} {_key_of(request)}"
                         call._command = await commands.new(
-                            scope, body, request.path, request[REQUEST_ID], call.staff_if_any
+                            scope, body, request.path, request[NOTES].request_id, call.staff_if_any
                         )
                     answered = await handler(call, **arguments)
                     if not isinstance(answered, Answer):
@@ -357,7 +360,7 @@ class Api:
 
     async def _caller(self, request: web.Request) -> Caller:
         try:
-            return await self._tokens.caller(request)
+            return await self._tokens.verify(request.headers.get(AUTHORIZATION))
         except Problem:
             if self._limit is not None:  # so that nobody can guess tokens without limit
                 self._limit.take(counted_client(request))

@@ -15,6 +15,7 @@ from typing import Final
 from aiohttp import web
 
 from services.problems import Problem
+from services.web.answers import NOTES
 from services.web.connections import connections_max
 from services.web.slow_clients import SlowClients
 
@@ -44,7 +45,6 @@ class State:
 
 
 STATE: Final = web.AppKey("state", State)
-IS_STREAM: Final = web.RequestKey("is_stream", bool)
 
 
 def began_to_stream(request: web.Request) -> None:
@@ -52,14 +52,14 @@ def began_to_stream(request: web.Request) -> None:
     and mostly waits for events. So it must not keep other requests out. The caller has to limit the number of
     streams."""
     state = request.app[STATE]
-    request[IS_STREAM] = True
+    request[NOTES].is_stream = True
     state.in_flight -= 1
     state.streams += 1
 
 
 async def read_body(request: web.Request) -> bytes:
     """Return the whole body. Raises `Problem`. If the body is too large, aiohttp raises its own 413."""
-    if request.content.is_eof():  # the usual case: the body arrived together with the headers
+    if request.content.is_eof():
         return await request.read()
     state = request.app[STATE]
     state.in_flight -= 1

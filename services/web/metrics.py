@@ -2,12 +2,17 @@
 
 If several processes share a port (`processes.py`), any of them answers for all. Each writes its numbers to files in a
 shared directory, PROMETHEUS_MULTIPROC_DIR. The process that gets the request adds them up.
+
+Writing to these files takes several microseconds. So requests are counted in memory, and published once a second.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
+from bisect import bisect_left
+from collections import defaultdict
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Gauge, Histogram
@@ -19,6 +24,17 @@ CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 # From a fast read, over a sign-in behind two dozen others (0.5 s), to the timeout of the store (5 s).
 _BOUNDS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _UNMATCHED: Final = "(none)"
+_PUBLISH_AFTER_S: Final = 1.0  # Prometheus asks every 15 s
+
+
+class _Durations:
+    """The number of requests in each bucket of the histogram, and the sum of their durations."""
+
+    __slots__ = ("counts", "total_s")
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(_BOUNDS_S) + 1)
+        self.total_s = 0.0
 
 
 class Metrics:
@@ -39,24 +55,46 @@ class Metrics:
             registry=self._registry,
             multiprocess_mode="livesum",
         )
-        self._known: dict[tuple[str, str, int], Histogram] = {}  # by method, path and status
+        self._running = 0
+        self._new: dict[tuple[str, str, int], _Durations] = defaultdict(_Durations)  # by method, path and status
+        self._timer: asyncio.TimerHandle | None = None
 
     def began(self) -> None:
         """Count a request that has begun."""
-        self._in_flight.inc()
+        self._running += 1
+        if self._timer is None:
+            self._publish_later()
 
     def ended(self, method: str, path: str | None, status: int, began_s: float) -> None:
         """Count a request that ends now. `path` is the endpoint's path with the names of its parameters, or None if no
         endpoint matched. `began_s` is the value of `time.perf_counter()` when the request began."""
-        self._in_flight.dec()
-        key = (method if path is not None else "", path or _UNMATCHED, status)
-        seconds = self._known.get(key)
-        if seconds is None:
-            seconds = self._known[key] = self._seconds.labels(*map(str, key))
-        seconds.observe(time.perf_counter() - began_s)
+        self._running -= 1
+        durations = self._new[method if path is not None else "", path or _UNMATCHED, status]
+        took_s = time.perf_counter() - began_s
+        durations.counts[bisect_left(_BOUNDS_S, took_s)] += 1
+        durations.total_s += took_s
+        if self._timer is None:
+            self._publish_later()
+
+    def _publish_later(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_PUBLISH_AFTER_S, self.publish)
+
+    def publish(self) -> None:
+        """Add the requests that were counted in memory to the metrics."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._in_flight.set(self._running)
+        while self._new:
+            labels, durations = self._new.popitem()
+            histogram = self._seconds.labels(*labels)  # it has no public way to take many values at once
+            histogram._sum.inc(durations.total_s)
+            for bucket, count in zip(histogram._buckets, durations.counts, strict=True):
+                bucket.inc(count)
 
     def text(self) -> bytes:
-        """Return all metrics in the text format of Prometheus."""
+        """Return all metrics in the text format of Prometheus. Those of other processes may be a second old."""
+        self.publish()
         if SHARED_DIRECTORY in os.environ:
             together = CollectorRegistry()
             MultiProcessCollector(together)  # type: ignore[no-untyped-call]

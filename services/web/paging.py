@@ -56,18 +56,28 @@ class Page(Struct, Generic[T], frozen=True):
 
 
 async def page_of(
-    store: kvstore.Client, prefix: bytes, query: PageQuery, *, reverse: bool = False
+    store: kvstore.Client,
+    prefix: bytes,
+    query: PageQuery,
+    *,
+    reverse: bool = False,
+    lowest: kvstore.Record | None = None,
 ) -> Page[kvstore.Record]:
     """Return a page of the records under `prefix`, in the order of their keys or in the reverse order. Raises `Problem`
-    `invalid_parameter`."""
+    `invalid_parameter`.
+
+    If the store lacks the record `lowest`, a list in the reverse order still ends with it."""
     start, end = prefix, kvstore.prefix_end(prefix)
     if not reverse:
         start += after_cursor(query.starting_after)
     elif query.starting_after is not None:
         end = prefix + after_cursor(query.starting_after)[:-1]
     found = await store.range(start, end, limit=query.limit + 1, reverse=reverse)
-    records = list(found.records[: query.limit])
-    has_more = found.more or len(found.records) > query.limit  # the store returns fewer if records are large
+    records = list(found.records)
+    if lowest is not None and not found.more and lowest.key < (records[-1].key if records else end):
+        records.append(lowest)
+    has_more = found.more or len(records) > query.limit  # the store returns fewer if records are large
+    del records[query.limit :]
     cursor = cursor_of(records[-1].key[len(prefix) :]) if has_more else None
     return Page(records, has_more, cursor)
 

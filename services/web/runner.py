@@ -8,14 +8,13 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import Final
 
 import structlog
 from aiohttp import HttpVersion11, web
 
 from services.problems import Problem
-from services.web.answers import REQUEST_ID, add_headers, problem_response
+from services.web.answers import NOTES, Notes, add_headers, new_request_id, problem_response
 from services.web.connections import BoundedRunner, Connection, Server
 
 GRACE_S: Final = 10.0  # the time that requests have to finish when the service stops. The store's timeout is 5 s
@@ -54,7 +53,7 @@ class _Server(Server):
         if not why:
             return None
         response = _refusal(request, Problem("malformed_request", why))
-        log.info("request refused", why=why, request_id=request[REQUEST_ID])
+        log.info("request refused", why=why, request_id=request[NOTES].request_id)
         response.force_close()  # a proxy may disagree about where this request ends
         return response
 
@@ -73,8 +72,8 @@ def _why_refused(request: web.BaseRequest) -> str:
 
 
 def _refusal(request: web.BaseRequest, problem: Problem) -> web.Response:
-    request[REQUEST_ID] = secrets.token_hex(12)
-    response = problem_response(problem, "", request[REQUEST_ID])
+    request[NOTES] = Notes(new_request_id())
+    response = problem_response(problem, "", request[NOTES].request_id)
     add_headers(response, request)
     return response
 

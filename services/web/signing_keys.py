@@ -74,14 +74,19 @@ class SigningKeys:
             key = self._keys.get(kid)
         return key
 
+    @property
+    def is_due(self) -> bool:
+        """Whether it is time to read the keys again."""
+        return self._clock_s() - self._loaded_at > CURRENT_AGE_S
+
     async def renew(self) -> None:
         """Read the keys again if that is due. While one request reads them, others use the present ones."""
-        if self._clock_s() - self._loaded_at > CURRENT_AGE_S and not self._loading.locked():
+        if self.is_due and not self._loading.locked():
             await self._refresh(CURRENT_AGE_S)
 
     async def current(self) -> SigningKey:
         """Return the key that signs new tokens. If there is none yet, or if it is a day old, create a new one."""
-        if not self._current or self._clock_s() - self._loaded_at > CURRENT_AGE_S:
+        if not self._current or self.is_due:
             await self._refresh(CURRENT_AGE_S if self._current else 0.0)
         key = self._keys.get(self._current)
         if key is None or now_ms() - key.created_ms >= SIGNS_S * 1000:

@@ -16,16 +16,15 @@ import secrets
 import time
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Final, NamedTuple
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 import jwt
 import msgspec
-from aiohttp import web
 from msgspec import Struct
 
 from services.problems import Problem
 from services.store.ids import parse_id
-from services.web.answers import CALLER_ID
 from services.web.ended_sessions import EndedSessions
 from services.web.signing_keys import ALGORITHM, CURRENT_AGE_S, OLD_KEPT_S, SigningKeys
 
@@ -103,11 +102,13 @@ class Tokens:
             claims["sid"] = session_id
         return jwt.encode(claims, key.secret, algorithm=ALGORITHM, headers={"kid": key.kid})
 
-    async def caller(self, request: web.Request) -> Caller:
-        """Return the user who sent `request`. Raises `Problem` with status 401."""
-        caller = await self.verify(request.headers.get("Authorization"))
-        request[CALLER_ID] = caller.user_id
-        return caller
+    def known(self, header: str | None) -> Caller | None:
+        """Return the user that an Authorization header names, if memory alone proves that its token is still valid.
+        Otherwise return None, and `verify` decides."""
+        caller = self._verified.get(header or "")
+        if caller is None or self._generation != self._keys.generation or self._keys.is_due:
+            return None
+        return caller if self._clock_s() < caller.good_until_s and self.ended.surely_lacks(caller.session_id) else None
 
     async def verify(self, header: str | None) -> Caller:
         """Return the user that an Authorization header names. Raises `Problem` with status 401."""
@@ -120,11 +121,14 @@ class Tokens:
         if self._generation != self._keys.generation:
             self._verified.clear()
             self._generation = self._keys.generation
-        caller = self._verified.get(token)
+        caller = self._verified.get(header)
         if caller is None:
             caller = await self._verify(token)
+            if len(self._verified) >= _VERIFIED_MAX:
+                self._verified.clear()  # simpler than removing the oldest, and rarely needed
+            self._verified[header] = caller
         elif self._clock_s() >= caller.good_until_s:
-            del self._verified[token]
+            del self._verified[header]
             raise _refuse("token_expired", "Refresh your session, or sign in again")
         if caller.session_id and await self.ended.has(caller.session_id):
             raise _refuse("invalid_token", "The session of this token has ended; sign in again")
@@ -137,10 +141,7 @@ class Tokens:
         return not (caller.session_id and await self.ended.has(caller.session_id))
 
     async def _verify(self, token: str) -> Caller:
-        try:
-            header = jwt.get_unverified_header(token)
-        except jwt.InvalidTokenError:
-            header = {}
+        header = _header_of(token.partition(".")[0])
         kid = header.get("kid")
         key = await self._keys.find(kid) if isinstance(kid, str) else None
         if key is None:
@@ -167,11 +168,16 @@ class Tokens:
         good_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= good_until_s:
             raise _refuse("token_expired", "Refresh your session, or sign in again")
-        caller = Caller(user_id, claims.role, claims.sid, good_until_s)
-        if len(self._verified) >= _VERIFIED_MAX:
-            self._verified.clear()  # simpler than removing the oldest, and rarely needed
-        self._verified[token] = caller
-        return caller
+        return Caller(user_id, claims.role, claims.sid, good_until_s)
+
+
+@lru_cache(maxsize=16)  # all tokens of one signing key have the same header
+def _header_of(first_part: str) -> dict[str, Any]:
+    """Return the header of a token, which nobody has verified. It is empty if it cannot be read."""
+    try:
+        return jwt.get_unverified_header(f"{first_part}..")
+    except jwt.InvalidTokenError:
+        return {}
 
 
 def _refuse(code: str, detail: str) -> Problem:

@@ -11,9 +11,10 @@ not contain it.
 from __future__ import annotations
 
 import re
-import secrets
 from contextvars import ContextVar
 from typing import Final
+
+from services.store.ids import random_bits
 
 HEADER: Final = "traceparent"
 
@@ -36,7 +37,7 @@ def begin(header: str | None) -> str:
     value."""
     taken = _taken(header) if header is not None else None
     if taken is None:
-        ids = secrets.token_hex(24)
+        ids = random_bits(192).to_bytes(24).hex()
         # The last field says that nobody has recorded this trace.
         taken = f"00-{ids[:32]}-{ids[32:]}-00"
     _current.set(taken)

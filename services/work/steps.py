@@ -81,7 +81,7 @@ _AFTER_QUEUE: Final = re.compile(rb"([0-9]{16})/([!-.0-~]+)/([!-~]+)\Z")
 _NAME: Final = re.compile(rb"parked/([!-.0-~]+)/([!-~]+)\Z")
 
 
-class Step(Struct, frozen=True, tag_field="v", tag=1):
+class Step(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """A piece of work. `arguments` are for its handler. `attempt` counts the attempts that failed, and `code` says why
     the last one did. `traceparent` is the trace of the request that caused the step. A step with `once` gets one
     attempt, and is dropped if that fails: another step does the same work later."""

@@ -339,7 +339,7 @@ async def an_event_that_is_missing(it: Damaged) -> str:
 
 @damage("event_numbers")
 async def an_event_too_many(it: Damaged) -> str:
-    event = await it.read(it.part("order-event", "placed", 1))
+    event = await it.read(it.part("order-event", "expired", 2)) | {"order_id": it.orders["placed"]}
     await it.put(it.part("order-event", "placed", 2), {**event, "seq": 2, "type": "order.attended"})
     return it.order("placed")
 
@@ -370,7 +370,7 @@ async def a_return_without_an_event(it: Damaged) -> str:
 @damage("part_history")
 async def events_of_a_payment_that_is_not_there(it: Damaged) -> str:
     await it.set(it.order("placed"), events=2)
-    event = await it.read(it.part("order-event", "placed", 1))
+    event = await it.read(it.part("order-event", "expired", 2)) | {"order_id": it.orders["placed"]}
     event |= {"seq": 2, "type": "payment.created", "data": {"attempt": 1}}
     await it.put(it.part("order-event", "placed", 2), event)
     return it.part("payment", "placed")

@@ -102,10 +102,13 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
         assert len(first) == 3
         for _ in range(30):
             await ask(f"{orders.url}/livez")
-        # Each worker answers for all of them.
-        metrics = await ask(f"http://127.0.0.1:{metrics_port}/metrics")
-        counted = [line for line in metrics.splitlines() if 'path="/livez"' in line]
-        assert any(line.startswith("http_request_seconds_count") and float(line.split()[-1]) >= 30 for line in counted)
+
+        async def all_counted() -> bool:
+            lines = (await ask(f"http://127.0.0.1:{metrics_port}/metrics")).splitlines()
+            counted = [line for line in lines if line.startswith("http_request_seconds_count") and "/livez" in line]
+            return any(float(line.split()[-1]) >= 30 for line in counted)
+
+        await until(all_counted, PATIENCE_S, "one worker that answers for all of them")
 
         os.kill(first[0], signal.SIGKILL)
 

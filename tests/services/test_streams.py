@@ -16,8 +16,10 @@ from aiohttp.test_utils import make_mocked_request
 import kvstore
 from services.orders import event_stream
 from services.orders.event_stream import HEARTBEAT_S, STREAMS_EACH_MAX, EventFeed
+from services.orders.records import Order
+from services.orders.states import OrderState
 from services.web import ended_sessions, in_flight
-from services.web.answers import REQUEST_ID
+from services.web.answers import NOTES, Notes
 from services.web.in_flight import STATE, State
 from services.web.signing_keys import SigningKeys
 from services.web.tokens import Caller, Role, Tokens
@@ -51,8 +53,9 @@ async def test_a_client_that_leaves_before_its_stream_begins_causes_no_error(
 
     monkeypatch.setattr(web.StreamResponse, "prepare", gone)
     request = make_mocked_request("GET", "/")
-    request[REQUEST_ID] = "1"
-    response = await EventFeed(store, Tokens(SigningKeys(store))).stream(request, Caller(7, Role.CUSTOMER), 1)
+    request[NOTES] = Notes("1")
+    order = Order(1, "", 7, OrderState.CONFIRMED, "EUR", (), 0, 0)
+    response = await EventFeed(store, Tokens(SigningKeys(store))).stream(request, Caller(7, Role.CUSTOMER), order)
     assert not response.prepared
 
 

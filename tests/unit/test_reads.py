@@ -25,8 +25,7 @@ class View:
         self.term = 5
         self.is_leader = True
         self.leader = "a"
-
-    commits_told = 0
+        self.commits_told = 0
 
     def tell_commit(self) -> None:
         self.commits_told += 1
@@ -333,6 +332,7 @@ def test_a_leader_answers_a_follower_with_an_index_of_a_later_round() -> None:
     node.step()
     node.ack("b", 2)
     assert ("c", ReadReply(5, 7, 11)) in node.sent
+    assert node.engine.commits_told == 1
 
 
 def test_a_follower_that_is_asked_answers_that_it_does_not_lead() -> None:

@@ -19,6 +19,7 @@ from services.orders.records import (
     decode_refund,
     decode_return,
     decode_shipment,
+    first_event,
 )
 from services.tools.audit import (  # imported because they declare the checks of orders
     answers,  # noqa: F401
@@ -110,6 +111,8 @@ class OrderPass:
         carts = await view.get([b"cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
             why, cart = attention[at], carts[at]
+            if order.events and not any(event.seq == 1 for event in parts["event"]):
+                parts["event"].insert(0, first_event(order))
             case = Case(
                 key=key,
                 order=order,

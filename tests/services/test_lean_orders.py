@@ -1,0 +1,74 @@
+"""The first answer and the first event of an order are not stored. Clients cannot tell, also beside older records."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+import pytest
+
+from services.orders.records import decode_order, event_key, order_key
+from services.store.records import encode
+from tests.services.paid_shop import PaidShop
+from tests.services.shop import Shop
+
+CUPS = {"lines": [{"sku": "cup", "quantity": 2}]}
+
+
+@pytest.mark.parametrize("price", [0, 1250])
+async def test_a_copy_gets_the_first_answer_after_the_order_has_changed(shop: Shop, price: int) -> None:
+    buyer = await shop.customer()
+    await shop.stock(await shop.staff(), "cup", 100, price=price)
+    once = buyer.once()
+    first = await shop.orders.post("/v1/orders", json=CUPS, headers=once)
+    path, key = first.headers["Location"], order_key((await first.json())["id"])
+    assert await (await shop.orders.get(path, headers=buyer.headers)).read() == await first.read()
+    assert (await shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=buyer.once())).status == 200
+    (record,) = (await shop.store.range(key)).records
+    await shop.store.put(key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=1)))
+    copy = await shop.orders.post("/v1/orders", json=CUPS, headers=once)
+    assert (copy.status, copy.headers["Location"], await copy.read()) == (201, path, await first.read())
+
+
+async def test_a_copy_gets_the_answer_that_an_older_version_has_stored(paid: PaidShop) -> None:
+    shop, once = paid.shop, paid.buyer.once()
+    await shop.orders.post("/v1/orders", json=CUPS, headers=once)
+    (record,) = (await shop.store.range(prefix=b"idem/%d " % paid.buyer.id)).records
+    old = json.loads(record.value) | {"v": 1, "body": {"id": 7}, "created_ms": 1}
+    del old["recipe"]
+    await shop.store.put(record.key, encode(old))
+    assert await (await shop.orders.post("/v1/orders", json=CUPS, headers=once)).read() == b'{"id":7}'
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_the_first_event_comes_once(paid: PaidShop, is_stored: bool) -> None:
+    order = await paid.placed()
+    path = f"/v1/orders/{order['id']}"
+    (first,) = (await paid.get(f"{path}/events"))["data"]
+    assert first == {"seq": 1, "type": "order.pending_payment", "at": order["created_at"], "data": {}, "actor": None}
+    if is_stored:
+        old = {"v": 1, "order_id": order["id"], "seq": 1, "type": first["type"], "at_ms": 1, "data": {}, "actor": 0}
+        await paid.shop.store.put(event_key(order["id"], 1), encode(old))
+    await paid.shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=paid.buyer.once())
+    for limit in (1, 2, 3):
+        pages = [await paid.get(f"{path}/events?limit={limit}")]
+        while pages[-1]["has_more"]:
+            pages.append(await paid.get(f"{path}/events?limit={limit}&starting_after={pages[-1]['next_cursor']}"))
+        assert [event["seq"] for page in pages for event in page["data"]] == [3, 2, 1]
+        assert all(page["data"] for page in pages)
+    for last, expected in (("0", [1, 2, 3]), ("1", [2, 3])):
+        headers = {**paid.buyer.headers, "Last-Event-ID": last}
+        async with paid.shop.orders.get(f"{path}/events/stream", headers=headers) as answer:
+            lines = (await answer.content.readuntil(b"id: 3\n")).splitlines()
+        assert [int(line[4:]) for line in lines if line.startswith(b"id: ")] == expected
+
+
+async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
+    """docs/performance.md has this figure. Each node keeps these bytes."""
+    order = await paid.placed()
+    (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
+    written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
+    size_bytes = sum(len(one.key) + len(one.value) for one in written)
+    print(f"{len(written)} records, {size_bytes} bytes")
+    assert len(written) == 8
+    assert size_bytes < 1300
