@@ -81,6 +81,8 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
             for count in transfer.run(match):
                 done += count
                 report(done, total)
+        if match == "*":
+            transfers[0].copy_libraries()
     return _show(transfers, output)
 
 

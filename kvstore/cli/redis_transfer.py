@@ -129,6 +129,23 @@ class Transfer:
                 self._surely(self._copy_large, key)
             yield len(names)
 
+    def copy_libraries(self) -> None:
+        """Copy the libraries of functions, which all databases share. Raises the same errors as `run`."""
+        (listed,) = self._surely(self._source.ask, ("FUNCTION", "LIST", "WITHCODE"))
+        if isinstance(listed, Exception):
+            if not str(listed).startswith("unknown command"):  # Redis has functions since version 7
+                self._fail(Key(b"*", "library"), listed)
+            return
+        for fields in listed:
+            library = dict(zip(fields[::2], fields[1::2], strict=True))
+            key = Key(library[b"library_name"], "library")
+            load = ("FUNCTION", "LOAD", *(("REPLACE",) if self._replaces else ()), library[b"library_code"])
+            (reply,) = self._surely(self._target.ask, load)
+            if re.fullmatch("Library .* already exists", str(reply)):
+                self.kept[key.kind] += 1
+            else:
+                self._count(key, [reply])
+
     def _surely(self, work: Callable[..., T], *arguments: Any) -> T:
         """Return the result of `work`. If a connection fails, wait until both servers answer, and call it again."""
         self._is_repeated = False

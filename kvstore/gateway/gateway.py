@@ -22,13 +22,14 @@ from kvstore.addresses import is_loopback, split_address
 from kvstore.client.client import Client
 from kvstore.client.tls import tls_of
 from kvstore.client.url import Cluster, Credentials
-from kvstore.errors import KvError
-from kvstore.gateway import blocking, callers, channels, information, scanning, scripts, transactions  # noqa: F401
+from kvstore.errors import KvError, Unavailable
+from kvstore.gateway import blocking, callers, channels, functions, information, scanning, scripts, transactions  # noqa: F401
 from kvstore.gateway.blocking import Watches
 from kvstore.gateway.channels import Channels
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.handlers import HANDLERS
+from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua import Scripts
 from kvstore.gateway.scripts import Texts
 from kvstore.gateway.steps import Steps
@@ -82,6 +83,7 @@ class Gateway:
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self.channels = Channels(self._client, REDIS_ROOT)
+        self.libraries = Libraries(self._client, REDIS_ROOT)
         self.texts = Texts(self._client, REDIS_ROOT)
         self.connections: dict[int, Connection] = {}
         self.settings: dict[str, str] = {}
@@ -200,12 +202,20 @@ class Gateway:
 
     def steps_of(self, store: Store) -> Steps:
         if store not in self._steps:
-            self._steps[store] = Steps(store, self._scripts, self._thread, self._cursors)
+            self._steps[store] = Steps(store, self._scripts, self._thread, self._cursors, self.libraries)
         return self._steps[store]
 
     async def check_script(self, text: bytes) -> None:
         """Raise `CommandError` if a script cannot be compiled."""
         await asyncio.get_running_loop().run_in_executor(self._thread, self._scripts.check, text)
+
+    async def check_library(self, code: bytes, until: float) -> Library:
+        """Return the library with this code. Raises `CommandError`, or `Unavailable` at the time `until`."""
+        try:
+            async with asyncio.timeout_at(until):
+                return await asyncio.get_running_loop().run_in_executor(self._thread, self._scripts.check_library, code)
+        except TimeoutError:
+            raise Unavailable("the gateway is busy with scripts") from None
 
     def waits_of(self, store: Store) -> Watches:
         if store not in self._waits:

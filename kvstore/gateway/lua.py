@@ -1,4 +1,4 @@
-"""Runs the scripts of EVAL, in Lua 5.1 as Redis has it.
+"""Runs the scripts of EVAL and the functions of FCALL, in Lua 5.1 as Redis has it.
 
 A script sees global variables that it cannot change, and nothing of Python. The files in `lualib/` make them.
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Sequence
 from hashlib import sha1
 from math import inf
@@ -22,6 +23,7 @@ from lupa import lua51
 from msgspec import Struct
 
 import kvstore.redis.run  # noqa: F401  # it adds the commands
+from kvstore.gateway.libraries import Function, Library
 from kvstore.gateway.lua_bytecode import keep_lines
 from kvstore.gateway.lua_values import decoded, encoded, from_lua, to_lua, whole
 from kvstore.redis.errors import CommandError, RequestRefused
@@ -34,6 +36,8 @@ Call = Callable[[list[bytes]], Reply]
 _MEMORY_BYTES_MAX = 64 * 1024 * 1024
 # The gateway answers each client within 4.5 s.
 _SECONDS_MAX = 4.0
+# A library only registers its functions. Redis has the same limit.
+_LOAD_SECONDS_MAX = 0.5
 # Programs have some tens of scripts. But some write values into the text of a script, so each text is a new one.
 _COMPILED_MAX = 500
 # More keys and arguments travel as tables.
@@ -41,7 +45,7 @@ _ARGUMENTS_MAX = 100
 _ARGUMENTS_BYTES_MAX = 1024 * 1024
 
 _FOLDER = Path(__file__).parent / "lualib"
-_FLAGS = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
+_FLAGS = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 _NOT_IN_SCRIPTS = frozenset(
     b"ACL AUTH BGREWRITEAOF BGSAVE BLMOVE BLPOP BRPOP BRPOPLPUSH BZPOPMAX BZPOPMIN CLIENT CLUSTER CONFIG DEBUG DISCARD "
     b"EVAL EVALSHA EVALSHA_RO EVAL_RO EXEC FAILOVER FCALL FCALL_RO FUNCTION HELLO MONITOR MULTI PSUBSCRIBE PSYNC "
@@ -57,6 +61,7 @@ class _Script(Struct):
     """A compiled script. `has_flags` is true if it begins with `#!lua`: then it says whether it writes."""
 
     function: Any
+    name: str  # for errors. It is empty for a library
     has_flags: bool
     writes: bool
 
@@ -90,38 +95,80 @@ class Scripts:
         `call` runs a command. If it raises anything, the script ends, and this raises the same. If the script runs for
         too long, this raises `RequestRefused`.
         """
-        if self._used() > self._half:
-            self._make_room()
         try:
-            known = self._compiled.get(script) or self._compile(script)
+            known = self._ready(script)
         except CommandError as error:
             return error
+        return self._execute(known, keys, args, call, is_read_only, self._seconds_max)
+
+    def run_function(
+        self,
+        code: bytes,
+        function: Function,
+        keys: Sequence[bytes],
+        args: Sequence[bytes],
+        call: Call,
+        is_read_only: bool,
+    ) -> Reply:
+        """Run a function of the library with this code, as `run` does. Raises `CommandError` if the code is wrong."""
+        library = self._ready(code, is_library=True)
+        known = _Script(library.function, decoded(function.name), True, b"no-writes" not in function.flags)
+        return self._execute(known, keys, [*args, function.name], call, is_read_only, self._seconds_max)
+
+    def check_library(self, code: bytes) -> Library:
+        """Return a library with the functions that its code registers. Raises `CommandError`."""
+        name = _library_name(code)
+        try:
+            found: Any = self._execute(self._ready(code, is_library=True), (), (), _nobody, False, _LOAD_SECONDS_MAX)
+        except RequestRefused:
+            found = CommandError("ERR FUNCTION LOAD timeout")
+        if isinstance(found, CommandError):
+            raise CommandError(f"ERR Error registering functions: {found.text}")
+        if not found:
+            raise CommandError("ERR No functions registered")
+        functions = [Function(one, about, sorted(set(flags), key=_FLAGS.index)) for one, about, flags in found]
+        return Library(name, code, functions)
+
+    def check(self, script: bytes) -> None:
+        """Raise `CommandError` if the text is not a script."""
+        self._ready(script)
+
+    # --- Lua ----------------------------------------------------------------------------------------------------------
+
+    def _ready(self, script: bytes, is_library: bool = False) -> _Script:
+        """Return the compiled script, with enough memory to start it. Raises `CommandError`."""
+        if self._used() > self._half:
+            self._make_room()
+        return self._compiled.get((script, is_library)) or self._compile(script, is_library)
+
+    def _execute(
+        self,
+        known: _Script,
+        keys: Sequence[bytes],
+        args: Sequence[bytes],
+        call: Call,
+        is_read_only: bool,
+        limit_s: float,
+    ) -> Reply:
         if is_read_only and known.has_flags and known.writes:
             return CommandError("ERR Can not execute a script with write flag using *_ro command.")
         self._call = call
         self._may_write = known.writes and not is_read_only
         self._protocol = 2
-        self._until = monotonic() + self._seconds_max
+        self._until = monotonic() + limit_s
         try:
             result = self._start(known.function, keys, args)
             if self._failure is None:
-                return result if type(result) is bytes or type(result) is int else self._reply(script, result)
+                return result if type(result) is bytes or type(result) is int else self._reply(known.name, result)
         except lua51.LuaError as error:
             if self._failure is None:
-                return _broken(script, str(error) or "not enough memory")
+                return _broken(known.name, str(error) or "not enough memory")
         finally:
             self._call, self._until = _nobody, inf
         failure, self._failure = self._failure, None
         if self._is_over:
             self._begin()
         raise failure
-
-    def check(self, script: bytes) -> None:
-        """Raise `CommandError` if the text is not a script."""
-        if script not in self._compiled:
-            self._compile(script)
-
-    # --- Lua ----------------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
         """Begin with a new Lua, which knows no script yet."""
@@ -134,7 +181,7 @@ class Scripts:
             attribute_handlers=(_refuse, _refuse),  # scripts get no objects of Python. This is a second lock
         )
         self._used: Callable[[], int] = lua.get_memory_used
-        self._compiled: dict[bytes, _Script] = {}
+        self._compiled: dict[tuple[bytes, bool], _Script] = {}
         self._is_over = False
 
         def load(name: str, *needs: Any) -> Any:
@@ -155,7 +202,10 @@ class Scripts:
             ),
             b"struct": load("struct", errors, bit, floats, unpack),
         }
-        self._run, self._prepare = load("sandbox", errors, state, protected, safe, lua.table_from(libraries), replies)
+        self._run, self._prepare, visible = load(
+            "sandbox", errors, state, protected, safe, lua.table_from(libraries), replies
+        )
+        self._prepare_library = load("functions", protected, visible, lua.table_from({flag: flag for flag in _FLAGS}))
         self._more = replies.more
         # Nothing of Lua's own global variables is left, and nothing can be done with an object of Python.
         lua.execute(
@@ -175,27 +225,32 @@ class Scripts:
         if self._used() > self._half:
             self._begin()
 
-    def _compile(self, script: bytes) -> _Script:
+    def _compile(self, script: bytes, is_library: bool) -> _Script:
         """Return the compiled script, and remember it. Raises `CommandError`."""
-        line_end, has_flags, writes = _flags(script)
+        if is_library:
+            line_end, has_flags, writes = len(script.partition(b"\n")[0]), False, False
+            name, source, kind, prepare = "", b"@user_function", "function", self._prepare_library
+        else:
+            line_end, has_flags, writes = _flags(script)
+            name, source, kind, prepare = _digest(script), b"@user_script", "script (new function)", self._prepare
         code = script[line_end:]
         if code.startswith(b"\x1b"):  # code that was compiled before could do anything. With a space, it is an error
             code = b" " + code
         lua = self._lua
         lua.set_max_memory(0)
         try:
-            compiled = lua.compile(code, name=b"@user_script")
-            function = self._prepare(lua.compile(keep_lines(self._dump(compiled)), name=b"@user_script"))
+            compiled = lua.compile(code, name=source)
+            function = prepare(lua.compile(keep_lines(self._dump(compiled)), name=source))
         except lua51.LuaSyntaxError as error:
-            raise CommandError(f"ERR Error compiling script (new function): {decoded(error.args[0])}") from None
+            raise CommandError(f"ERR Error compiling {kind}: {decoded(error.args[0])}") from None
         finally:
             self._restrict()
         if self._used() > self._half:
             self._make_room()
-            raise CommandError("ERR Error compiling script (new function): not enough memory")
+            raise CommandError(f"ERR Error compiling {kind}: not enough memory")
         if len(self._compiled) >= _COMPILED_MAX:
             del self._compiled[next(iter(self._compiled))]
-        found = self._compiled[script] = _Script(function, has_flags, writes)
+        found = self._compiled[script, is_library] = _Script(function, name, has_flags, writes)
         return found
 
     def _start(self, function: Any, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
@@ -208,7 +263,7 @@ class Scripts:
         self._restrict()
         return self._run(function, -1, *tables)
 
-    def _reply(self, script: bytes, result: Any) -> Reply:
+    def _reply(self, name: str, result: Any) -> Reply:
         """Return the reply for what `_start` has returned."""
         if type(result) is not tuple:
             return None if result is None else whole(result)
@@ -220,8 +275,8 @@ class Scripts:
             return from_lua(row)
         text, source, line = row[2:]
         if source is False:
-            return _broken(script, decoded(text))
-        where = "" if source is None else f" script: {_digest(script)}, on {decoded(source)}:{line}."
+            return _broken(name, decoded(text))
+        where = "" if source is None or not name else f" script: {name}, on {decoded(source)}:{line}."
         return CommandError(decoded(text) + where)
 
     # --- what scripts call --------------------------------------------------------------------------------------------
@@ -315,6 +370,32 @@ def _flags(script: bytes) -> tuple[int, bool, bool]:
     return line_end, True, b"no-writes" not in flags
 
 
+def _library_name(code: bytes) -> bytes:
+    """Return the name in the first line of a library, such as `#!lua name=shop`. Raises `CommandError`."""
+    if not code.startswith(b"#!"):
+        raise CommandError("ERR Missing library metadata")
+    if b"\n" not in code:
+        raise CommandError("ERR Invalid library metadata")
+    engine, *options = code.partition(b"\n")[0].split()
+    name = None
+    for option in options:
+        if option[:5].lower() != b"name=":
+            raise CommandError(f"ERR Invalid metadata value given: {decoded(option)}")
+        if name is not None:
+            raise CommandError("ERR Invalid metadata value, name argument was given multiple times")
+        name = option[5:].strip(b"\"'")
+    if name is None:
+        raise CommandError("ERR Library name was not given")
+    if not re.fullmatch(rb"\w+", name):
+        raise CommandError(
+            "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one "
+            "character long"
+        )
+    if engine.lower() != b"#!lua":
+        raise CommandError(f"ERR Engine '{decoded(engine[2:])}' not found")
+    return name
+
+
 def _has_block(waits: Waits, args: tuple[bytes, ...]) -> bool:
     try:
         return waits(args) is not None
@@ -333,9 +414,9 @@ def _refusal(args: tuple[bytes, ...]) -> CommandError:
     return CommandError("ERR Unknown Redis command called from script")
 
 
-def _broken(script: bytes, text: str) -> CommandError:
+def _broken(name: str, text: str) -> CommandError:
     """Return the error for a script that has ended without an error of its own."""
-    return CommandError(f"ERR Error running script {_digest(script)}, {text[:100]}")
+    return CommandError(f"ERR Error running script {name}, {text[:100]}" if name else f"ERR {text[:100]}")
 
 
 def _digest(text: bytes) -> str:

@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING
 from kvstore.client.client import Client
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.requests import Command
-from kvstore.gateway.steps import Job
+from kvstore.gateway.steps import Job, keys_of
 from kvstore.redis.errors import CommandError, wrong_count
-from kvstore.redis.numbers import integer
 from kvstore.redis.reply import error
 
 if TYPE_CHECKING:
@@ -72,18 +71,6 @@ class Texts:
         """Raises `KvError`."""
         self._known.clear()
         await self._client.delete_prefix(self._prefix)
-
-
-def keys_of(args: Command) -> Sequence[bytes]:
-    """Return the keys that a call of a script names. Raises `CommandError`."""
-    if len(args) < 3:
-        raise wrong_count(args[0].decode(errors="replace"))
-    count = integer(args[2])
-    if count > len(args) - 3:
-        raise CommandError("ERR Number of keys can't be greater than number of args")
-    if count < 0:
-        raise CommandError("ERR Number of keys can't be negative")
-    return args[3 : 3 + count]
 
 
 async def with_texts(texts: Texts, steps: Sequence[Command]) -> list[Command]:
@@ -163,14 +150,3 @@ def script(connection: Connection, args: Command) -> bytes | None:
     else:
         raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try SCRIPT HELP.")
     return None
-
-
-@handler("FUNCTION", -2, is_local=True, subcommands="FLUSH LIST")
-def function(connection: Connection, args: Command) -> bytes:
-    """Answer as a server without functions, because there are none here. Programs delete them before a test."""
-    what = args[1].upper()
-    if what == b"FLUSH" and (len(args) == 2 or (len(args) == 3 and args[2].upper() in (b"ASYNC", b"SYNC"))):
-        return connection.encode("OK")
-    if what == b"LIST":
-        return connection.encode([])
-    raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try FUNCTION HELP.")

@@ -21,16 +21,19 @@ import hiredis
 from msgspec import Struct
 
 from kvstore.backoff import backoff_s
+from kvstore.errors import KvError
 from kvstore.gateway.copy import Changed, Copy, TooLarge
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.cursors import Cursors
-from kvstore.gateway.lua import Scripts
+from kvstore.gateway.libraries import Libraries, Library, find_function
+from kvstore.gateway.lua import Call, Scripts
 from kvstore.gateway.requests import Command
-from kvstore.gateway.store import INTERNAL_ERROR, NO_REVISION, Answered, Store, loading, refusal
+from kvstore.gateway.store import INTERNAL_ERROR, NO_REVISION, Answered, Store, error_reply, loading, refusal
 from kvstore.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import Shared
-from kvstore.redis.errors import CommandError, RequestRefused
+from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
+from kvstore.redis.numbers import integer
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import Reply, ReplyTooLarge, encode, error
 from kvstore.redis.run import run_one
@@ -40,6 +43,7 @@ _TOGETHER_MAX = 64
 # Two gateways whose scripts change the same key hinder each other. After some conflicts, the waits are long enough.
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.001, 0.1
 _EVAL = {b"EVAL": False, b"EVAL_RO": True}
+CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
 
 _log = logging.getLogger("kvstore")
 
@@ -68,10 +72,30 @@ class _Done(Struct):
     commands: list[tuple[bytes, ...]]
 
 
+def keys_of(args: Command) -> Sequence[bytes]:
+    """Return the keys that a call of a script or function names. Raises `CommandError`."""
+    if len(args) < 3:
+        raise wrong_count(args[0].decode(errors="replace"))
+    try:
+        count = integer(args[2])
+    except CommandError:
+        if args[0].upper() in CALL_FUNCTIONS:
+            raise CommandError("ERR Bad number of keys provided") from None
+        raise
+    if count > len(args) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    return args[3 : 3 + count]
+
+
 class Steps:
     """Runs the jobs of the clients that use one access key."""
 
-    def __init__(self, store: Store, scripts: Scripts, thread: ThreadPoolExecutor, cursors: Cursors) -> None:
+    def __init__(
+        self, store: Store, scripts: Scripts, thread: ThreadPoolExecutor, cursors: Cursors, libraries: Libraries
+    ) -> None:
+        self._libraries = libraries
         self._store = store
         self._scripts = scripts
         self._thread = thread
@@ -109,7 +133,7 @@ class Steps:
             copy = Copy(lambda database, command: self._ask(loop, database, command, until), self._store.root)
             seed = self._store.chance.getrandbits(62)
             try:
-                done = await loop.run_in_executor(self._thread, self._run_on, copy, jobs, seed)
+                done = await loop.run_in_executor(self._thread, self._run_on, loop, copy, jobs, seed)
             except Changed:
                 continue
             except RequestRefused as refused:
@@ -171,12 +195,36 @@ class Steps:
         reader.feed(reply)
         return reader.gets()
 
-    def _run_on(self, copy: Copy, jobs: list[Job], seed: int) -> _Done:
+    def _read_libraries(self, loop: asyncio.AbstractEventLoop, jobs: list[Job]) -> list[Library]:
+        """Return the libraries as they are now, if a job needs them. Raises `RequestRefused`.
+
+        Each attempt reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
+        """
+        if not any(step[0].upper() in CALL_FUNCTIONS for job in jobs for step in job.steps):
+            return []
+        asked = self._libraries.read(min([job.until for job in jobs]))
+        try:
+            return asyncio.run_coroutine_threadsafe(asked, loop).result()[1]
+        except KvError as failure:
+            raise RequestRefused(error_reply(failure)[1:].rstrip().decode()) from None
+        except CommandError as damaged:
+            raise RequestRefused(damaged.text) from None
+
+    def _call_function(self, libraries: list[Library], args: Command, call: Call) -> Reply:
+        try:
+            library, function = find_function(libraries, args[1])
+            keys, is_read_only = keys_of(args), args[0].upper() == b"FCALL_RO"
+            return self._scripts.run_function(library.code, function, keys, args[3 + len(keys) :], call, is_read_only)
+        except CommandError as wrong:
+            return wrong
+
+    def _run_on(self, loop: asyncio.AbstractEventLoop, copy: Copy, jobs: list[Job], seed: int) -> _Done:
         keys: dict[int, list[bytes]] = {jobs[0].database: []}
         for job in jobs:
             keys.setdefault(job.database, []).extend(job.keys)
         for database, names in keys.items():
             copy.load(database, list(dict.fromkeys(names)))
+        libraries = self._read_libraries(loop, jobs)
         shared = Shared(copy, self._store.root, copy.now_ms, copy.now_ms, seed, writes=True)
         done = _Done([], [])
         selected = [0]  # the database that the store will use for the next command
@@ -197,7 +245,11 @@ class Steps:
             replies = []
             for step in job.steps:
                 is_read_only = _EVAL.get(step[0].upper())
-                if is_read_only is None:
+                if step[0].upper() in CALL_FUNCTIONS:
+                    selected_before = shared.selected
+                    reply = self._call_function(libraries, step, call)
+                    shared.selected = selected_before
+                elif is_read_only is None:
                     reply = call(step)
                 else:
                     number = int(step[2])

@@ -32,7 +32,7 @@ from kvstore.redis.reply import error
 # Redis's clients give up after 5 s, and some then send a write again.
 TIMEOUT_S = 4.5
 # A block that has less time left is not sent. Its outcome might stay unknown.
-_LEFT_MIN_S = 0.5
+LEFT_MIN_S = 0.5
 # One request is on its way while the next one is filled.
 UNDER_WAY_MAX = 2
 # A request takes the nodes some 10 ms.
@@ -191,7 +191,7 @@ class _Lane:
             if taken and size_bytes > _REQUEST_BYTES_MAX:
                 break
             waiting.popleft()
-            if one.until > now + _LEFT_MIN_S:
+            if one.until > now + LEFT_MIN_S:
                 taken.append(one)
             else:
                 one.answered(loading("the store does not answer, and the command was not sent"), NO_REVISION)

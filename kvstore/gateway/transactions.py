@@ -13,8 +13,8 @@ from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.handlers import HANDLERS, handler
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
-from kvstore.gateway.scripts import RUN_SCRIPTS, keys_of, with_texts
-from kvstore.gateway.steps import Job
+from kvstore.gateway.scripts import RUN_SCRIPTS, with_texts
+from kvstore.gateway.steps import CALL_FUNCTIONS, Job, keys_of
 from kvstore.gateway.store import NO_REVISION, refusal
 from kvstore.model import Block, WatchedKey
 from kvstore.redis import answers
@@ -25,6 +25,8 @@ from kvstore.redis.run import find
 
 if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
+
+_RUN_LUA = RUN_SCRIPTS | CALL_FUNCTIONS
 
 
 class Transaction:
@@ -38,7 +40,7 @@ class Transaction:
         """Add a command, and return the reply."""
         name = args[0].upper()
         try:
-            if name in RUN_SCRIPTS:
+            if name in _RUN_LUA:
                 keys_of(args)
             elif name in HANDLERS and HANDLERS[name].is_local:
                 HANDLERS[name].check(args)
@@ -128,7 +130,7 @@ class _Execution:
     def begin(self) -> None:
         connection, stored = self._connection, self._stored
         names = {args[0].upper() for args in stored}
-        if names & RUN_SCRIPTS or names & WITH_CURSOR.keys():
+        if names & _RUN_LUA or names & WITH_CURSOR.keys():
             self._run_steps()
             return
         writes = any(COMMANDS[name].writes for name in names)
@@ -145,7 +147,7 @@ class _Execution:
             keys: list[bytes] = []
             for args in self._stored:
                 name = args[0].upper()
-                keys += keys_of(args) if name in RUN_SCRIPTS else COMMANDS[name].keys.of(args)
+                keys += keys_of(args) if name in _RUN_LUA else COMMANDS[name].keys.of(args)
             until = connection.until
             job = Job(connection.database, connection.protocol, steps, keys, self._answered, until, self._watched)
             connection.run_steps(job)

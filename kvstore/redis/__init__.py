@@ -25,6 +25,7 @@ A request names a `root`, by default `redis/`. Below it:
 | root + `*expiry/` + time + database + `/` + key | nothing: the key has to be looked at then |
 | root + `*garbage/` + id | nothing: the members with this id belong to no key any more |
 | root + `*messages` | the newest messages that were published |
+| root + `*functions` | all libraries of FUNCTION LOAD. Only the gateway uses it |
 | root + `*scripts/` + SHA-1 | a script of SCRIPT LOAD. Only the gateway uses it |
 | root + `*settings` | the settings that change what commands do |
 

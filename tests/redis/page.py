@@ -43,6 +43,7 @@ DIFFERS: Final = {
     "DBSIZE": "An expired key counts until it is deleted, a second or two later",
     "EVAL EVALSHA EVAL_RO EVALSHA_RO": "A script may take 4 seconds and 64 MiB. If it lists keys, it may miss those "
     "that are made at the same moment",
+    "FCALL FCALL_RO FUNCTION": "See [Functions](#functions)",
     "FLUSHALL FLUSHDB": "A large database is deleted in several steps, not at one moment",
     "GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEOSEARCH GEOSEARCHSTORE": "Without ASC or DESC, "
     "the order may be another one. STOREDIST may differ in the last digits",
@@ -55,7 +56,7 @@ DIFFERS: Final = {
     "INFO": "It has only the fields that programs look at",
     "LASTSAVE": "It returns the present time",
     "MEMORY": "USAGE returns about how much a node needs on its disk",
-    "MULTI": "CONFIG, SCRIPT, SUBSCRIBE and its like cannot be part of a transaction",
+    "MULTI": "CONFIG, FUNCTION, SCRIPT, SUBSCRIBE and its like cannot be part of a transaction",
     "OBJECT": "ENCODING names the form that Redis would choose for the size of the key. IDLETIME is always 0",
     "PFADD PFCOUNT PFMERGE": "The counts are the same, and Redis can read the values. From about 100 elements on, a "
     "value has 12 KiB",
@@ -82,7 +83,7 @@ MISSING: Final = {
     "[alarms and metrics](operations.md#alarms)",
     "DUMP MIGRATE RESTORE": "They use the form in which Redis holds keys in its memory. `kvstore redis import` copies "
     "keys, and `kvstore backup` saves them",
-    "FCALL FCALL_RO MODULE": "Modules and functions run inside Redis. Scripts (EVAL) can do the same as functions",
+    "MODULE": "Modules run inside Redis",
     "SWAPDB": "One call could hold up all other requests",
 }
 """Why commands are not there."""

@@ -197,3 +197,11 @@ async def test_a_wrong_address_is_an_error(source: str, target: str, monkeypatch
     url = target.replace("redis://", "redis://:a-password@")
     monkeypatch.setattr("sys.argv", ["kvstore", "redis", "import", url])
     assert await command(url, "--to", target) == 2
+
+
+async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
+    for number, options, expected in ((1, (), 1), (2, (), 1), (3, ("--replace",), 3)):
+        code = f"#!lua name=lib\nredis.register_function('f', function() return {number} end)"
+        await asyncio.to_thread(Server(source).one, ("FUNCTION", "LOAD", "REPLACE", code))
+        assert await command(source, "--to", target, *options) == 0
+        assert await asyncio.to_thread(Server(target).one, ("FCALL", "f", 0)) == expected

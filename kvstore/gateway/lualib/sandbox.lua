@@ -156,4 +156,4 @@ local function prepare(script)
     return setfenv(script, globals)
 end
 
-return run, prepare
+return run, prepare, visible

@@ -63,7 +63,7 @@ def fetch() -> Path:
             _download(Path(path))
             with tarfile.open(Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")) as files:
                 files.extractall(FOLDER, filter="data")
-    # This unit runs everything twice: with functions, which the gateway does not have, and with EVAL.
+    # This unit runs everything twice: with functions, which are left out here, and with EVAL.
     scripting = source / "tests/unit/scripting.tcl"
     scripting.write_bytes(scripting.read_bytes().replace(b"foreach is_eval {0 1}", b"foreach is_eval {1}"))
     return source
