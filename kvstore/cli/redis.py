@@ -20,7 +20,7 @@ from kvstore.cli.text import say
 from kvstore.client.url import parse_cluster
 from kvstore.errors import StartupError
 from kvstore.gateway.gateway import Gateway, connect_to
-from kvstore.system.descriptors import raise_limit
+from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 
 
 @click.group(invoke_without_command=True)
@@ -64,8 +64,12 @@ def redis(
             code="address_not_loopback",
         )
     gateway = Gateway(connect_to(cluster), cluster.credentials, needs_auth=needs_auth)
-    encrypt = None if certificate is None else partial(accept_tls, certificate=certificate, key=key or "")
     raise_limit()
+    encrypt = None
+    if certificate is not None:
+        # A gateway has no state. So handshakes get the descriptors that a node keeps for its files.
+        handshakes_max = shares_of(current_limit()).state_files
+        encrypt = partial(accept_tls, certificate=certificate, key=key or "", handshakes_max=handshakes_max)
     make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     with suppress(ModuleNotFoundError):  # uvloop does not exist for every system
         make_loop = import_module("uvloop").new_event_loop

@@ -260,6 +260,12 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.close()
 
+    def abort(self) -> None:
+        """Close the connection at once, even if the client reads nothing."""
+        self.is_closing = True
+        if self._transport is not None:
+            self._transport.abort()
+
     def end(self) -> None:
         """Close the connection when this turn of the loop is over, and its replies are sent. Run no more commands."""
         self._queue.clear()

@@ -38,6 +38,7 @@ from kvstore.model import Block
 from kvstore.redis.database import REDIS_ROOT
 from kvstore.redis.registry import COMMANDS
 from kvstore.system.descriptors import current_limit, shares_of
+from kvstore.system.sockets import keep_alive
 
 # Clients of the cluster that are kept for the access keys of clients. Each has a few connections.
 _STORES_MAX = 1_000
@@ -82,6 +83,7 @@ class Gateway:
         self._scripts = Scripts()
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
+        self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
         self.channels = Channels(self._client, REDIS_ROOT)
         self.libraries = Libraries(self._client, REDIS_ROOT)
         self.texts = Texts(self._client, REDIS_ROOT)
@@ -115,6 +117,8 @@ class Gateway:
         loop = asyncio.get_running_loop()
         accept = self._accept if encrypt is None else encrypt(self._accept)
         self._server = await loop.create_server(accept, host, port, backlog=1024)
+        for listening in self._server.sockets:
+            keep_alive(listening)
         bound = self._server.sockets[0].getsockname()
         self.address = f"{host}:{bound[1]}"
         self.begin(self._do_chores())
@@ -148,18 +152,30 @@ class Gateway:
         """Take a new connection. Returns why there is no room for it, or an empty text."""
         self.accepted += 1
         self.connections[connection.id] = connection
-        if len(self.connections) > shares_of(current_limit()).clients:
+        if len(self.connections) > shares_of(current_limit()).clients and not self._make_room():
             return "ERR max number of clients reached"
         self.greet(connection)
         return ""
+
+    def _make_room(self) -> bool:
+        """End the oldest connection that has not logged in. Returns False if all have."""
+        while self._strangers:
+            oldest = self._strangers.pop(next(iter(self._strangers)))
+            if not oldest.is_admitted:
+                oldest.abort()
+                return True
+        return False
 
     def greet(self, connection: Connection) -> None:
         """Give a client without an access key the rights that it has."""
         if not self._needs_auth and is_loopback(connection.peer.rpartition(":")[0]):
             connection.admit(self.own, "default")
+        else:
+            self._strangers[connection.id] = connection
 
     def lost(self, connection: Connection) -> None:
         self.connections.pop(connection.id, None)
+        self._strangers.pop(connection.id, None)
         self.unsubscribe(connection)
 
     def unsubscribe(self, connection: Connection) -> None:

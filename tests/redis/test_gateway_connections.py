@@ -1,0 +1,76 @@
+"""Connections that are idle, or whose clients have vanished, do not keep other clients away from a gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from kvstore.addresses import split_address
+from kvstore.system.descriptors import shares_of
+from tests.fakes.pki import Pki
+from tests.idle_connections import idle_connections
+from tests.patience import PATIENCE_S
+from tests.redis.test_gateway import client, gateway
+from tests.stores import embedded_store
+from tests.unit.test_sockets import keeps_alive
+
+
+async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> None:
+    """Otherwise a worker that has vanished during BLPOP stays for ever, and takes the next job with it."""
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.ping()
+        (connection,) = opened.connections.values()
+        assert connection._transport is not None
+        assert keeps_alive(connection._transport.get_extra_info("socket"))
+
+
+async def test_only_a_connection_that_has_not_logged_in_makes_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.gateway.gateway.current_limit", lambda: 100)
+    places = shares_of(100).clients
+    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
+        with ExitStack() as stack:
+
+            async def reply_to(command: bytes) -> bytes:
+                reader, writer = await asyncio.open_connection(*split_address(opened.address))
+                stack.enter_context(closing(writer))
+                writer.write(command)
+                return await asyncio.wait_for(reader.readline(), PATIENCE_S)
+
+            for _ in range(places):
+                assert (await reply_to(b"GET a\r\n")).startswith(b"-NOAUTH")
+            for _ in range(places):
+                assert await reply_to(b"AUTH shop " + b"s" * 43 + b"\r\n") == b"+OK\r\n"
+            assert await reply_to(b"") == b"-ERR max number of clients reached\r\n"
+
+
+async def test_idle_tls_handshakes_do_not_take_all_descriptors(pki: Pki) -> None:
+    files = pki.files("n1")
+    process = await asyncio.create_subprocess_exec(
+        "sh", "-c", 'ulimit -n 256 && exec "$@"', "sh", sys.executable, "-m", "kvstore.cli.main", "redis",
+        "--listen", "127.0.0.1:0", "--endpoints", "127.0.0.1:1", "--certificate", files.certificate,
+        stdout=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    context = ssl.create_default_context(cafile=files.ca)
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            address = (await process.stdout.readline()).split()[-1].decode()
+            with ExitStack() as stack:
+                for _ in range(8):
+                    stack.enter_context(idle_connections(address, 50))
+                    reader, writer = await asyncio.open_connection(
+                        *split_address(address), ssl=context, server_hostname="n1"
+                    )
+                    stack.callback(writer.transport.abort)
+                    writer.write(b"QUIT\r\n")  # unlike PING, this needs no cluster
+                    assert await reader.readline() == b"+OK\r\n"
+    finally:
+        process.kill()
+        await process.communicate()
