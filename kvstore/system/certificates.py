@@ -86,7 +86,8 @@ class Kept(Generic[T]):
     ) -> None:
         """Make it for the first time. Raises the errors of `make`, which are `StartupError`.
 
-        If `make` fails later, the last good result stays, and `report` gets the error once.
+        If `make` fails later, the last good result stays, and `report` gets the error once. Each look tries again,
+        because the cause may pass while the files stay the same: a shortage of descriptors, for example.
         """
         self._paths = paths
         self._make = make
@@ -95,6 +96,7 @@ class Kept(Generic[T]):
         self._looked_at = monotonic()
         self._seen = self._look()
         self._wrong: object = None
+        self._reported: object = None
         self._made = make()
 
     def get(self) -> T:
@@ -114,9 +116,11 @@ class Kept(Generic[T]):
             # Somebody may be replacing one file after the other. So they are only wrong if they stay like this.
             if seen != self._wrong:
                 self._wrong = seen
-                return
-            self._report(error)
-        self._seen = seen
+            elif seen != self._reported:
+                self._reported = seen
+                self._report(error)
+        else:
+            self._seen, self._wrong, self._reported = seen, None, None
 
     def _look(self) -> object:
         """Return something that changes whenever one of the files does."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import shutil
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -141,3 +142,19 @@ def test_wrong_files_change_nothing_and_are_reported_once(own: CertificateFiles,
     assert keeper.errors == ["certificate_unusable", "key_mismatch"]
     shutil.copy(pki.path / "n1.key", own.key)
     assert keeper.later() is not first
+
+
+def test_files_that_are_renewed_while_descriptors_are_short_are_taken_up_later(own: CertificateFiles, pki: Pki) -> None:
+    keeper = Keeper(own)
+    first = keeper.kept.get()
+    shutil.copy(pki.path / "n1-early.key", own.key)
+    shutil.copy(pki.path / "n1-early.pem", own.certificate)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        meanwhile = [keeper.later() for _ in range(4)]
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert meanwhile == [first] * 4
+    assert keeper.later() is not first
+    assert keeper.errors == ["certificate_unusable"]
