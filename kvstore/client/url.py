@@ -23,6 +23,7 @@ from msgspec import Struct
 from kvstore.addresses import is_loopback, split_address
 from kvstore.limits import is_node_name
 from kvstore.secret import check_secret, without_secrets
+from kvstore.system.paths import absolute_path
 from kvstore.system.private import read_private
 
 SCHEME = "kvstore://"
@@ -126,7 +127,7 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
     if not text and not secret_file:
         return None
     if secret_file and not colon:
-        written, _, secret = read_private(secret_file).rpartition(":")
+        written, _, secret = read_private(absolute_path(secret_file)).rpartition(":")
         if written and not is_node_name(written):  # such as the whole line that `kvstore access add` has printed
             raise ValueError("the secret_file needs one line with NAME:SECRET, and nothing else of the URL")
         name = name or written

@@ -130,3 +130,12 @@ def test_a_secret_on_the_command_line_is_refused(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("sys.argv", ["program", f"--endpoints={url}"])
     with pytest.raises(ValueError, match="every user of this machine can read it"):
         kvstore.connect(url)
+
+
+def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No shell replaces a `~` inside a URL."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text(SECRET)
+    cluster = parse_cluster("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret")
+    assert cluster.credentials == Credentials("shop", SECRET)
