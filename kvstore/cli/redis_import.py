@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 import click
 from msgspec import Struct
@@ -90,11 +90,15 @@ class _Address:
     """The URL of a server. `database` is None if it only says where the server is."""
 
     def __init__(self, text: str) -> None:
-        """Raises `click.UsageError` if others can read the password."""
+        """Raises `click.UsageError` if the URL is malformed, or if others can read the password."""
         self.url = text if "://" in text else f"redis://{text}"
-        parts = urlsplit(self.url)
-        path = parts.path.strip("/")
-        self.database = int(path) if path.isdigit() else None
+        try:
+            parts = urlsplit(self.url)
+            path = "" if parts.scheme == "unix" else parts.path.strip("/")
+            number = parse_qs(parts.query).get("db", [path])[0]  # redis-py also prefers the parameter
+            self.database = int(number) if number else None
+        except ValueError:  # its text may repeat a part of the password
+            raise click.UsageError("write the address as redis://HOST:PORT/DATABASE; a database is a number") from None
         if parts.password and any(parts.password in argument for argument in sys.argv):
             raise click.UsageError(
                 "the password is on the command line, where every user of this machine can read it: put the URL into "

@@ -205,3 +205,14 @@ async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
         await asyncio.to_thread(Server(source).one, ("FUNCTION", "LOAD", "REPLACE", code))
         assert await command(source, "--to", target, *options) == 0
         assert await asyncio.to_thread(Server(target).one, ("FCALL", "f", 0)) == expected
+
+
+@pytest.mark.parametrize("url", ["redis://[::1", "redis://127.0.0.1:1/²", "redis://127.0.0.1:1/db1"])
+async def test_a_malformed_url_is_wrong_usage(url: str) -> None:
+    assert await command(url, "--to", "127.0.0.1:1") == 2
+
+
+async def test_a_database_that_is_named_by_a_parameter_is_copied_once(source: str, target: str) -> None:
+    await asyncio.to_thread(Server(source, 3).one, ("SET", "a", "1"))
+    assert await command(f"{source}?db=3", "--to", target) == 0
+    assert [await asyncio.to_thread(Server(target, number).one, ("DBSIZE",)) for number in (0, 3)] == [0, 1]
