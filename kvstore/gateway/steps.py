@@ -244,9 +244,8 @@ class Steps:
 
             replies = []
             for step in job.steps:
-                is_read_only = _EVAL.get(step[0].upper())
+                is_read_only, selected_before = _EVAL.get(step[0].upper()), shared.selected
                 if step[0].upper() in CALL_FUNCTIONS:
-                    selected_before = shared.selected
                     reply = self._call_function(libraries, step, call)
                     shared.selected = selected_before
                 elif is_read_only is None:
@@ -254,7 +253,7 @@ class Steps:
                 else:
                     number = int(step[2])
                     reply = self._scripts.run(step[1], step[3 : 3 + number], step[3 + number :], call, is_read_only)
-                    shared.selected = shared.database(job.database)
+                    shared.selected = selected_before
                 try:
                     replies.append(encode(reply, job.protocol))
                 except ReplyTooLarge:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 import tempfile
+import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
@@ -193,7 +194,18 @@ def limits() -> str:
     return _table("", "at most", rows.items())
 
 
-PARTS: Final = {"limits": limits, "commands": tables}
+def failures() -> str:
+    """Return a table of the tests of Redis and of fakeredis that fail here, or do not run."""
+    rows = []
+    for suite, file in (("Redis", "tcl.toml"), ("fakeredis", "fakeredis.toml")):
+        known = tomllib.loads((LIST.parent / "suites" / file).read_text(encoding="utf-8"))
+        for one in (*known["fails"], *known.get("skipped", ())):
+            tests = ", ".join(f"`{name.partition('::')[2]}`" for name in one["tests"])
+            rows.append((one["reason"], f"{suite}{', sometimes' if one.get('sometimes') else ''}: {tests}"))
+    return _table("reason", "tests", rows)
+
+
+PARTS: Final = {"limits": limits, "failures": failures, "commands": tables}
 
 
 def main() -> None:

@@ -14,9 +14,9 @@ import pytest
 
 from kvstore import Client
 from kvstore.errors import OutcomeUnknown, Refused
-from kvstore.gateway.gateway import ROOT
 from kvstore.gateway.libraries import Function, Library, packed
 from kvstore.gateway.store import Store
+from kvstore.redis.database import REDIS_ROOT
 from tests.fakes.gateway import Command, OwnGateway
 from tests.redis.real import needs_redis, redis_server
 from tests.stores import embedded_store
@@ -93,7 +93,7 @@ async def test_a_library_has_limited_memory(gateways: list[OwnGateway]) -> None:
 
 @pytest.mark.parametrize("value", [b"\xc1", packed([Library(b"l", b"\x1bLua\n\x1bLua", [Function(b"f", None, [])])])])
 async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value: bytes) -> None:
-    await gateways[0].own.client.put(ROOT + b"*functions", value)
+    await gateways[0].own.client.put(REDIS_ROOT + b"*functions", value)
     refused, *replies = await ask(gateways[0], CALL, FLUSH, load("return 1"), CALL)
     assert refused.startswith(("ERR the libraries are damaged", "ERR Error compiling"))
     assert replies == [b"OK", b"lib", 1]
@@ -105,7 +105,7 @@ async def test_changes_use_the_access_key_of_the_caller(gateways: list[OwnGatewa
     for method in (limited.get, limited.range, limited.put, limited.delete, limited.txn):
         method.side_effect = Refused("no right", code="access_denied")
     limited.run_commands = gateway.own.client.run_commands
-    gateway.own = Store(limited, ROOT, Random(1))
+    gateway.own = Store(limited, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
     assert await ask(gateway, *changes, CALL) == ["NOPERM no right"] * 4 + [1]
 

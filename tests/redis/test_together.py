@@ -108,3 +108,10 @@ def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> Non
         b"+OK\r\n",
         answers.CHANGED,
     ]
+
+
+async def test_a_script_in_a_transaction_keeps_the_selected_database(tmp_path: Path) -> None:
+    commands = (b"MULTI", b"SELECT 3", b"EVAL return 0", b"SET a 1", b"EXEC", b"SELECT 3", b"GET a")
+    async with embedded_store(tmp_path / "store") as store:
+        with OwnGateway(store, Random(1)).connected() as redis:
+            assert (await redis.run(*[tuple(command.split()) for command in commands]))[-1] == b"1"
