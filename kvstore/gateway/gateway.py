@@ -252,7 +252,7 @@ class Gateway:
                 if await self.do_due_chores():
                     continue
             except (KvError, ValueError) as failure:
-                _log.warning("expired keys stay for now: %s", failure)
+                _log.warning("cannot use the cluster of KVSTORE_URL or --endpoints now: %s", failure)
             # Gateways that were started together do not come together for ever.
             await asyncio.sleep(_CHORES_S * (0.5 + self._chance.random()))
 
