@@ -135,6 +135,7 @@ class Shared:
     - `messages`: the channels and payloads that the request publishes, in order.
     - `selected`: the database that the next command uses.
     - `too_new`: the names of commands that the version of the log entry does not have.
+    - `has_guards`: false if the version of the log entry is below `versions.WITH_REDIS_GUARDS`.
     """
 
     __slots__ = (
@@ -142,6 +143,7 @@ class Shared:
         "_databases",
         "_events",
         "committed_ms",
+        "has_guards",
         "lives_from_ms",
         "messages",
         "now_ms",
@@ -161,6 +163,7 @@ class Shared:
         self.writes = writes
         self.seed = seed
         self.too_new: Container[bytes] = ()
+        self.has_guards = True
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.messages: list[tuple[bytes, bytes]] = []

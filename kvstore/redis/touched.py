@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from kvstore.model import prefix_end
+from kvstore.model import DATABASES, prefix_end
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.registry import COMMANDS, Args
 
@@ -19,11 +19,11 @@ class Touched(Struct, frozen=True):
     is_written: bool
 
 
-def touched(root: bytes, database: int, commands: Sequence[Args]) -> Iterator[Touched]:
+def touched(root: bytes, database: int, commands: Sequence[Args], *, has_guards: bool) -> Iterator[Touched]:
     """Yield what the commands touch. Unknown commands touch nothing, and fail later.
 
     A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,
-    are left out.
+    are left out. `has_guards` is as in `Shared`.
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())
@@ -34,7 +34,8 @@ def touched(root: bytes, database: int, commands: Sequence[Args]) -> Iterator[To
             continue
         if command.name in _ELSEWHERE:
             if command.name == "SELECT" and args[1].isdigit():
-                database = int(args[1])
+                if args[1] in _DATABASES or not has_guards:  # `SELECT 01` fails, so the database stays
+                    database = int(args[1])
                 continue
             yield Touched(root, prefix_end(root), command.writes)
             continue
@@ -46,6 +47,7 @@ def touched(root: bytes, database: int, commands: Sequence[Args]) -> Iterator[To
             yield Touched(prefix, prefix_end(prefix), command.writes)
 
 
+_DATABASES = frozenset(b"%d" % number for number in range(DATABASES))
 # Commands that may use another database than the one that was selected.
 _ELSEWHERE = frozenset(
     {"SELECT", "COPY", "MOVE", "FLUSHALL", "_EXPIRE", "_FLUSHALL", "_NEXT_CHORE", "_SET_EVENTS", "_SWEEP"}

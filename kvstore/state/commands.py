@@ -73,7 +73,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         view.budget.next_request()
         try:
             if not rights.is_admin:
-                _check_rights(rights, request.root, block, versions.commands_after(view.rules))
+                _check_rights(rights, request.root, block, view.rules)
             answer = _run_block(view, request.root, block, moment)
         except TimeNotCommitted:
             answer = answers.NEEDS_LOG
@@ -113,6 +113,7 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.lives_from_ms = max(now_ms, moment.now_ms)
     shared.too_new = versions.commands_after(view.rules)
+    shared.has_guards = view.rules >= versions.WITH_REDIS_GUARDS
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
@@ -123,11 +124,14 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     return answer
 
 
-def _check_rights(rights: Rights, root: bytes, block: Block, too_new: frozenset[bytes]) -> None:
+def _check_rights(rights: Rights, root: bytes, block: Block, rules: int) -> None:
     """Raise `RequestRefused` if the client may not run these commands."""
+    too_new, has_guards = versions.commands_after(rules), rules >= versions.WITH_REDIS_GUARDS
     commands = [args for args in block.commands if args[0].upper() not in too_new] if too_new else block.commands
-    for record in touched(root, block.database, commands):
-        may = rights.writes.hold(record.start, record.end) if record.is_written else True
+    # If a block brings its own time, even a command that reads can delete a key as expired.
+    writes_all = has_guards and block.at_ms > 0
+    for record in touched(root, block.database, commands, has_guards=has_guards):
+        may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
             raise RequestRefused(_NO_PERMISSION)
     for watched in block.watched:

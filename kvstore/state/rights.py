@@ -181,7 +181,7 @@ def could_forge(request: object) -> bool:
         return any(map(could_forge, (*request.success, *request.failure)))
     if isinstance(request, RunCommands):
         return _is_redis_key(request.root)
-    return isinstance(request, Put) and _is_redis_key(request.key)
+    return isinstance(request, (Put, Add)) and _is_redis_key(request.key)
 
 
 def _is_redis_key(key: bytes) -> bool:

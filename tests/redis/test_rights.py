@@ -1,0 +1,45 @@
+"""An access key for some Redis keys cannot reach the others, whatever it sends."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.model import ANYBODY, Add, RunCommands, SetAccess
+from kvstore.redis import answers
+from kvstore.state.access import NODE
+from tests.redis.test_state import ROOT, Node, block, revision_of
+from tests.state_model import Call
+
+DENIED = answers.REFUSED + b"NOPERM"
+
+
+@pytest.fixture
+def node() -> Node:
+    """Return a node whose clients own database 1 and the key `own`, and may read the key `lock`."""
+    node, own = Node(), (b"redis/1/", b"redis/0/own")
+    node.run(block("SET own 1", "SET lock 1 EX 100", "HSET other field " + "secret" * 500))
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(*own, b"redis/0/lock"), write=own), actor=NODE))
+    return node
+
+
+def test_a_select_that_fails_does_not_bring_the_rights_of_its_database(node: Node) -> None:
+    assert node.look(block("SELECT 01", "HGETALL other"))[0].startswith(DENIED)
+    assert node.run(block("select 01", "DEL other"))[0].startswith(DENIED)
+    assert node.run(block("SELECT 1", "DEL other")) == [b"+OK\r\n:0\r\n"]
+    assert node.do(RunCommands(ROOT, (block("SELECT 01", "DEL other"),)), version=5).answers[0].endswith(b":1\r\n")
+
+
+def test_a_small_key_does_not_show_the_members_of_all_large_ones(node: Node) -> None:
+    asked = block(f"_MEMBERS own {revision_of(node, b'own')}   0 10")
+    assert node.look(asked) == node.run(asked) == [b"_\r\n"]
+
+
+def test_a_reader_cannot_expire_a_key_with_a_time_of_its_own(node: Node) -> None:
+    node.run(block("GET lock", at_ms=2 * node.now_ms))
+    assert node.look(block("EXISTS lock")) == [b":1\r\n"]
+
+
+def test_a_native_counter_cannot_take_the_place_of_a_key(node: Node) -> None:
+    """Such a record would make SCAN and the chores fail for all clients."""
+    assert node.do(Add(b"redis/1/a", 1)).code == "access_denied"
