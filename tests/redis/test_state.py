@@ -330,3 +330,10 @@ def test_an_access_key_for_some_redis_keys_cannot_forge_their_records() -> None:
     node.apply(Put(b"own/1", b""), RunCommands(ROOT, (block("SET user:2 1"),)))
     node.do(put, version=5)
     assert node.machine.revision == 3
+
+
+def test_version_5_copies_a_forged_empty_key_as_it_always_did() -> None:
+    node = Node()
+    node.apply(Put(ROOT + b"0/a", b"\x92\x02\x80"))
+    node.do(RunCommands(ROOT, (block("COPY a a DB 1"),)), version=5)
+    assert node.keys() == [ROOT + b"1/a"]
