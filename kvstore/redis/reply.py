@@ -23,7 +23,7 @@ Only scripts return the last three.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Union
 
 from kvstore.redis.errors import CommandError
@@ -69,7 +69,7 @@ class ReplyTooLarge(Exception):  # it says what has happened
 def encode(reply: Reply, protocol: int = 3, bytes_max: int = _BYTES_MAX) -> bytes:
     """Return the bytes of a reply. `protocol` is 2 or 3.
 
-    Raises `ReplyTooLarge` if the strings of one list have more than `bytes_max` bytes.
+    Raises `ReplyTooLarge` if a list or a map takes more than `bytes_max` bytes.
     """
     kind = type(reply)
     if kind is bytes:
@@ -80,57 +80,66 @@ def encode(reply: Reply, protocol: int = 3, bytes_max: int = _BYTES_MAX) -> byte
         return b"+%b\r\n" % reply.encode()  # type: ignore[union-attr]
     if reply is None:
         return b"_\r\n" if protocol == 3 else b"$-1\r\n"
-    parts: list[bytes] = []
+    parts = bytearray()
     _add(parts, reply, protocol, bytes_max)
+    return bytes(parts)
+
+
+def encode_all(replies: Iterable[Reply], protocol: int, bytes_max: int) -> bytes:
+    """Return the bytes of several replies. Raises `ReplyTooLarge` as soon as they have more than `bytes_max`."""
+    parts = []
+    for reply in replies:
+        parts.append(encode(reply, protocol, bytes_max))
+        bytes_max -= len(parts[-1])
+        if bytes_max < 0:
+            raise ReplyTooLarge
     return b"".join(parts)
 
 
-def _add(parts: list[bytes], reply: Any, protocol: int, bytes_max: int) -> None:
+def _add(parts: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
     if isinstance(reply, (list, tuple)):
         if protocol == 2 and isinstance(reply, Pairs):
-            parts.append(b"*%d\r\n" % (2 * len(reply)))
+            parts.extend(b"*%d\r\n" % (2 * len(reply)))
             for pair in reply:
                 _add_all(parts, pair, protocol, bytes_max)
         else:
-            parts.append(b"%b%d\r\n" % (b"~" if protocol == 3 and isinstance(reply, Members) else b"*", len(reply)))
+            parts.extend(b"%b%d\r\n" % (b"~" if protocol == 3 and isinstance(reply, Members) else b"*", len(reply)))
             _add_all(parts, reply, protocol, bytes_max)
     elif isinstance(reply, dict):
         if protocol == 2 and isinstance(reply, Named):
             _add(parts, list(reply.items()), protocol, bytes_max)
             return
-        parts.append(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
+        parts.extend(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
         for pair in reply.items():
             _add_all(parts, pair, protocol, bytes_max)
     elif isinstance(reply, float):
         text = write_real(reply)
-        parts.append(b",%b\r\n" % text if protocol == 3 else b"$%d\r\n%b\r\n" % (len(text), text))
+        parts.extend(b",%b\r\n" % text if protocol == 3 else b"$%d\r\n%b\r\n" % (len(text), text))
     elif isinstance(reply, CommandError):
-        parts.append(error(reply.text))
+        parts.extend(error(reply.text))
     elif reply is NO_LIST:
-        parts.append(b"_\r\n" if protocol == 3 else b"*-1\r\n")
+        parts.extend(b"_\r\n" if protocol == 3 else b"*-1\r\n")
     elif isinstance(reply, bool):
-        parts.append((b"#t\r\n" if reply else b"#f\r\n") if protocol == 3 else b":%d\r\n" % reply)
+        parts.extend((b"#t\r\n" if reply else b"#f\r\n") if protocol == 3 else b":%d\r\n" % reply)
     elif isinstance(reply, (BigNumber, Verbatim)):
         if protocol == 2:
-            parts.append(encode(bytes(reply)))
+            parts.extend(encode(bytes(reply)))
         elif isinstance(reply, BigNumber):
-            parts.append(b"(%b\r\n" % reply)
+            parts.extend(b"(%b\r\n" % reply)
         else:
-            parts.append(b"=%d\r\n%b:%b\r\n" % (len(reply) + 4, reply.format, reply))
+            parts.extend(b"=%d\r\n%b:%b\r\n" % (len(reply) + 4, reply.format, reply))
     else:
-        parts.append(encode(reply, protocol))
+        parts.extend(encode(reply, protocol))
 
 
-def _add_all(parts: list[bytes], replies: Sequence[Any], protocol: int, bytes_max: int) -> None:
-    size_bytes = 0
+def _add_all(parts: bytearray, replies: Sequence[Any], protocol: int, bytes_max: int) -> None:
     for reply in replies:
         if type(reply) is bytes:
-            size_bytes += len(reply)
-            if size_bytes > bytes_max:
-                raise ReplyTooLarge
-            parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+            parts.extend(b"$%d\r\n%b\r\n" % (len(reply), reply))
         else:
             _add(parts, reply, protocol, bytes_max)
+        if len(parts) > bytes_max:
+            raise ReplyTooLarge
 
 
 def error(text: str) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from kvstore.redis import (  # noqa: F401  # they add commands
     bits,
@@ -72,12 +72,12 @@ def run_one(shared: Shared, args: Args) -> Reply:
     return reply
 
 
-def run_all(shared: Shared, commands: Sequence[Args]) -> list[Reply]:
-    """Run commands one after the other, and write what they have changed. Returns their replies.
+def run_all(shared: Shared, commands: Sequence[Args]) -> Iterator[Reply]:
+    """Run commands one after the other, and yield their replies. After the last one, write what they have changed.
 
     An error of one command does not keep the next from running, as in Redis.
     """
-    replies = [run_one(shared, args) for args in commands]
+    for args in commands:
+        yield run_one(shared, args)
     if shared.writes:
         shared.save()
-    return replies

@@ -17,6 +17,8 @@ from kvstore.redis.reply import Reply
 
 # How many values follow each option.
 _VALUES = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
+# One step of work (`View.spend`).
+_GETS_PER_STEP = 2
 
 
 class _Query(Struct):
@@ -115,6 +117,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
         elements = list(_elements(key, start, stop))
     if not query.gets:
         return elements
+    db.shared.view.spend(len(elements) * len(query.gets) // _GETS_PER_STEP)
     getters = [_values_of(db, pattern) for pattern in query.gets]
     return [get(element) for element in elements for get in getters]
 

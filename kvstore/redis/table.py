@@ -36,6 +36,8 @@ _CHOSEN_BYTES = 6  # of a name: as many as a double can tell apart
 _READ_PER_CHOICE = 10
 # More random members do not fit into a result: an empty one takes six bytes.
 _REPEATED_MAX = RESULT_BYTES_MAX // 6
+# One step of work (`View.spend`).
+_REPEATED_PER_STEP, _SEARCHED_PER_STEP = 8, 256
 
 
 class Large(Struct, array_like=True, frozen=True, gc=False):
@@ -122,7 +124,7 @@ class Table:
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all members. A small table has them in the order in which they were added, as Redis does. Do not change
         the table meanwhile."""
-        return self.scan() if self._members is None else iter(self._members.items())
+        return self.scan() if self._members is None else self._counted(iter(self._members.items()))
 
     def scan(self, start: bytes = b"", end: bytes = b"", reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Yield the members with names in `[start, end)`, in order. Without `end`, there is no upper bound. Do not
@@ -131,9 +133,20 @@ class Table:
             members = self._members
             names = [name for name in members if name >= start and (not end or name < end)]
             names.sort(reverse=reverse)
-            return ((name, members[name]) for name in names)
+            return self._counted((name, members[name]) for name in names)
         at = len(self._prefix)
         return (_member(key[at:], value) for key, value in self._records(start, end, reverse))
+
+    def _counted(self, members: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Return members that are in memory. If the table has grown large in this request, they count like records."""
+        if self.count <= SMALL_MEMBERS_MAX:
+            return members
+        self._view.spend(self.count // _SEARCHED_PER_STEP)
+        return map(self._count_one, members)
+
+    def _count_one(self, member: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
+        self._view.spend(1, len(member[0]) + len(member[1]))
+        return member
 
     def count_between(self, start: bytes, end: bytes) -> int:
         """Return how many names are in `[start, end)`. This takes as long as to read them."""
@@ -194,6 +207,7 @@ class Table:
         if self.count <= max(_CHOSEN_FROM_MAX, abs(count) * _READ_PER_CHOICE):
             members = list(self.scan(start))
             if count < 0:
+                self._view.spend(-count // _REPEATED_PER_STEP)
                 return [members[int(random() * len(members))] for _ in range(-count)]
             for at in range(min(count, len(members))):
                 other = at + int(random() * (len(members) - at))
@@ -215,6 +229,7 @@ class Table:
         if members is not None:
             if len(members) <= SMALL_MEMBERS_MAX and _size_bytes(members) <= SMALL_BYTES_MAX:
                 return members
+            self._view.spend(0, _size_bytes(members))  # many members may have shared one large value so far
             self._id = self._view.new_id()
             self._prefix = members_of(self._root, self._id)
             for name, value in members.items():

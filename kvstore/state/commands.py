@@ -18,11 +18,11 @@ from kvstore.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import RequestRefused
-from kvstore.redis.reply import ReplyTooLarge, encode
+from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
 from kvstore.redis.view import TOO_MUCH_WORK, TimeNotCommitted
-from kvstore.state.budget import LARGE_BYTES
+from kvstore.state.budget import LARGE_BYTES, Budget
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
 from kvstore.state.rights import Rights
@@ -59,8 +59,12 @@ def run_writes(view: Overlay, request: RunCommands, now_ms: int) -> bytes:
 
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
-    """Run blocks that change nothing. Returns the encoded result."""
-    return _run_blocks(view, request, rights, moment)
+    """Run blocks that change nothing. They share a budget, like those of an entry. Returns the encoded result."""
+    usual, view.budget = view.budget, Budget(is_entry=True)
+    try:
+        return _run_blocks(view, request, rights, moment)
+    finally:
+        view.budget = usual
 
 
 def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
@@ -79,6 +83,8 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             answer = answers.NEEDS_LOG
         except ReplyTooLarge:
             answer = answers.TOO_LARGE
+            if view.rules >= versions.WITH_REDIS_GUARDS:
+                size_bytes += _ANSWER_BYTES_MAX  # the work was done
         except RequestRefused as error:
             answer = answers.REFUSED + error.text.encode()
         except Refused as refusal:
@@ -117,9 +123,8 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
-    answer = b"".join([encode(reply, block.protocol, _ANSWER_BYTES_MAX) for reply in replies])
-    if len(answer) > _ANSWER_BYTES_MAX:
-        raise ReplyTooLarge
+    # By the older rules, all commands run even if the replies are too large already.
+    answer = encode_all(replies if shared.has_guards else list(replies), block.protocol, _ANSWER_BYTES_MAX)
     records.finish()
     return answer
 
