@@ -67,10 +67,10 @@ class Texts:
         await self._client.put(self._prefix + sha, text)
         return sha
 
-    async def forget_all(self) -> None:
-        """Raises `KvError`."""
+    async def forget_all(self, caller: Client) -> None:
+        """Delete all scripts, with the access key of the caller. Raises `KvError`."""
+        await caller.delete_prefix(self._prefix)
         self._known.clear()
-        await self._client.delete_prefix(self._prefix)
 
 
 async def with_texts(texts: Texts, steps: Sequence[Command]) -> list[Command]:
@@ -132,7 +132,7 @@ def script(connection: Connection, args: Command) -> bytes | None:
         return connection.encode([int(await texts.find(sha) is not None) for sha in args[2:]])
 
     async def flush() -> bytes:
-        await texts.forget_all()
+        await texts.forget_all(connection.store.client)
         return connection.encode("OK")
 
     if what == b"LOAD" and len(args) == 3:

@@ -35,7 +35,7 @@ from kvstore.redis.database import Shared
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
 from kvstore.redis.numbers import integer
 from kvstore.redis.registry import COMMANDS
-from kvstore.redis.reply import Reply, ReplyTooLarge, encode, error
+from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
 from kvstore.redis.run import run_one
 
 # More would make the first of them wait long for the last.
@@ -242,7 +242,7 @@ class Steps:
                     done.commands.append(tuple(args))
                 return reply
 
-            replies = []
+            replies, room_bytes = [], REPLY_BYTES_MAX
             for step in job.steps:
                 is_read_only, selected_before = _EVAL.get(step[0].upper()), shared.selected
                 if step[0].upper() in CALL_FUNCTIONS:
@@ -255,7 +255,8 @@ class Steps:
                     reply = self._scripts.run(step[1], step[3 : 3 + number], step[3 + number :], call, is_read_only)
                     shared.selected = selected_before
                 try:
-                    replies.append(encode(reply, job.protocol))
+                    replies.append(encode_all([reply], job.protocol, room_bytes))
+                    room_bytes -= len(replies[-1])
                 except ReplyTooLarge:
                     replies.append(error("ERR the reply is too large; ask for less at a time"))
             done.replies.append(b"".join(replies))

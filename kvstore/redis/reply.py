@@ -58,7 +58,7 @@ class Verbatim(bytes):
 
 NO_LIST = NoList()
 # A list that a client asks for has to fit into its memory, and into that of the gateway.
-_BYTES_MAX = 256 * 1024 * 1024
+REPLY_BYTES_MAX = 256 * 1024 * 1024
 Reply = Union[bytes, str, int, float, None, NoList, Sequence[Any], Mapping[Any, Any], CommandError]
 
 
@@ -66,7 +66,7 @@ class ReplyTooLarge(Exception):  # it says what has happened
     """A reply would take more memory than it may. `MGET` can name one large key a thousand times."""
 
 
-def encode(reply: Reply, protocol: int = 3, bytes_max: int = _BYTES_MAX) -> bytes:
+def encode(reply: Reply, protocol: int = 3, bytes_max: int = REPLY_BYTES_MAX) -> bytes:
     """Return the bytes of a reply. `protocol` is 2 or 3.
 
     Raises `ReplyTooLarge` if a list or a map takes more than `bytes_max` bytes.

@@ -102,12 +102,19 @@ async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value:
 async def test_changes_use_the_access_key_of_the_caller(gateways: list[OwnGateway]) -> None:
     gateway, limited = gateways[0], AsyncMock(Client)
     _, dump = await ask(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
-    for method in (limited.get, limited.range, limited.put, limited.delete, limited.txn):
+    for method in (limited.get, limited.range, limited.put, limited.delete, limited.delete_prefix, limited.txn):
         method.side_effect = Refused("no right", code="access_denied")
     limited.run_commands = gateway.own.client.run_commands
     gateway.own = Store(limited, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
-    assert await ask(gateway, *changes, CALL) == ["NOPERM no right"] * 4 + [1]
+    assert await ask(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
+
+
+async def test_the_replies_of_a_job_share_a_limit(gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.gateway.steps.REPLY_BYTES_MAX", 150)
+    *_, (first, second) = await ask(gateways[0], load("return ('x'):rep(100)"), (b"MULTI",), CALL, CALL, (b"EXEC",))
+    assert first == b"x" * 100
+    assert "too large" in str(second)
 
 
 async def test_only_a_write_has_an_unknown_outcome(gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch) -> None:
