@@ -102,11 +102,12 @@ def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tupl
 
     `args` are the key, the cursor and the options. Raises `CommandError`.
     """
-    page(args[1:2])  # a wrong cursor is the first error, and wrong options are one only if the key is there
+    # A wrong cursor is the first error. Wrong options are an error only if the key is there.
+    page(db.shared.view, args[1:2])
     key = db.find(args[0], kind)
     if key is None:
         return b"0", []
-    wanted = page(args[1:])
+    wanted = page(db.shared.view, args[1:])
     if wanted.kind:
         raise syntax_error()
     if key.table.is_small:

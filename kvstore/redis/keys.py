@@ -10,7 +10,7 @@ from kvstore.model import DATABASES
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
 from kvstore.redis.errors import CommandError, no_such_key, syntax_error
 from kvstore.redis.numbers import integer
-from kvstore.redis.patterns import literal_start, pattern
+from kvstore.redis.patterns import literal_start, matcher
 from kvstore.redis.registry import ALL, NO_KEYS, TWO, Args, command
 from kvstore.redis.reply import Reply
 from kvstore.redis.scans import cut, page
@@ -238,7 +238,7 @@ def database_number(text: bytes) -> int:
 
 @command("KEYS", 2, NO_KEYS)
 def keys(db: Database, args: Args) -> Reply:
-    fits = pattern(args[0]).fullmatch
+    fits = matcher(db.shared.view, args[0])
     start = literal_start(args[0])
     found = []
     for key in db.scan(start):
@@ -251,7 +251,7 @@ def keys(db: Database, args: Args) -> Reply:
 
 @command("SCAN", -2, NO_KEYS)
 def scan(db: Database, args: Args) -> Reply:
-    wanted = page(args)
+    wanted = page(db.shared.view, args)
     found, cursor = cut((key.name for key in db.scan(wanted.start)), wanted.count)
     names = [name for name in found if wanted.fits(name)]
     if wanted.kind:

@@ -3,7 +3,26 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import lru_cache
+
+from kvstore.redis.view import View
+
+# At worst, each byte of a pattern is compared with each byte of a name. This is one step of work (`View.spend`).
+_COMPARISONS_PER_STEP = 8192
+
+
+def matcher(view: View, text: bytes) -> Callable[[bytes], object]:
+    """Return a function that tells whether a name fits the pattern. The work counts in the budget of the request."""
+    view.spend(len(text))  # even if the pattern is cached, because another replica may not have it
+    fullmatch = pattern(text).fullmatch
+
+    def fits(name: bytes) -> object:
+        if steps := len(text) * len(name) // _COMPARISONS_PER_STEP:
+            view.spend(steps)
+        return fullmatch(name)
+
+    return fits
 
 
 @lru_cache(maxsize=1024)  # programs use a few patterns again and again

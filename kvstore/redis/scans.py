@@ -13,8 +13,9 @@ from msgspec import Struct
 
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import integer
-from kvstore.redis.patterns import pattern
+from kvstore.redis.patterns import matcher
 from kvstore.redis.registry import Args
+from kvstore.redis.view import View
 
 # A page has this many names, unless the client asks for another number.
 _COUNT = 10
@@ -35,7 +36,7 @@ class Page(Struct, frozen=True):
     kind: bytes = b""
 
 
-def page(args: Args) -> Page:
+def page(view: View, args: Args) -> Page:
     """Return what a client asks for. `args` are the cursor and the options after it. Raises `CommandError`."""
     cursor, start = args[0], b""
     if cursor.startswith(NAME):
@@ -54,7 +55,7 @@ def page(args: Args) -> Page:
             if count < 1:
                 raise syntax_error()
         elif option.upper() == b"MATCH":
-            fits = pattern(value).fullmatch
+            fits = matcher(view, value)
         elif option.upper() == b"TYPE":
             kind = value.lower()
         else:

@@ -129,11 +129,12 @@ def zrandmember(db: Database, args: Args) -> Reply:
 
 @command("ZSCAN", -3)
 def zscan(db: Database, args: Args) -> Reply:
-    page(args[1:2])  # a wrong cursor is the first error, and wrong options are one only if the key is there
+    # A wrong cursor is the first error. Wrong options are an error only if the key is there.
+    page(db.shared.view, args[1:2])
     key = db.find(args[0], Kind.SORTED_SET)
     if key is None:
         return [b"0", []]
-    wanted = page(args[1:])
+    wanted = page(db.shared.view, args[1:])
     if wanted.kind:
         raise syntax_error()
     if key.table.is_small:

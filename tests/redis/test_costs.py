@@ -44,6 +44,8 @@ def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
         ["RPUSH list 1 2 3 4 5", "SORT list" + " GET #" * 1000],
         [f"SADD set {NUMBERS}", *["COPY set other REPLACE"] * 10],
         [f"ZADD set {NUMBERS}", *["ZUNIONSTORE other 1 set"] * 20],
+        ["SET a 1", "KEYS " + "*a" * 1000],
+        ["SADD set " + "a" * 100_000, "SSCAN set 0 MATCH *" + "a" * 100 + "b"],
     ],
     ids=lambda commands: commands[1].split()[0],
 )
