@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
 
 # Programs have some tens of scripts of about a kilobyte.
-_REMEMBERED_MAX = 10_000
+_REMEMBERED_MAX, _REMEMBERED_BYTES_MAX = 10_000, 64 * 1024 * 1024
+# Every client may load scripts, even one that may write no key. Without a limit, it could fill the store.
+_STORED_MAX = 1_000
 _BY_SHA = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 RUN_SCRIPTS = frozenset({b"EVAL", b"EVAL_RO", *_BY_SHA})
 
@@ -34,6 +36,7 @@ class Texts:
         self._client = client
         self._prefix = root + b"*scripts/"
         self._known: OrderedDict[bytes, bytes] = OrderedDict()
+        self._size_bytes = 0
 
     @property
     def count(self) -> int:
@@ -42,10 +45,12 @@ class Texts:
     def remember(self, text: bytes) -> bytes:
         """Return the SHA-1 of a script, which can be found by it from now on."""
         sha = sha1(text, usedforsecurity=False).hexdigest().encode()
-        self._known[sha] = text
+        if sha not in self._known:
+            self._known[sha] = text
+            self._size_bytes += len(text)
         self._known.move_to_end(sha)
-        if len(self._known) > _REMEMBERED_MAX:
-            self._known.popitem(last=False)
+        while len(self._known) > _REMEMBERED_MAX or self._size_bytes > _REMEMBERED_BYTES_MAX:
+            self._size_bytes -= len(self._known.popitem(last=False)[1])
         return sha
 
     def known(self, sha: bytes) -> bytes | None:
@@ -62,15 +67,18 @@ class Texts:
         return text
 
     async def load(self, text: bytes) -> bytes:
-        """Write a script to the store, and return its SHA-1. Raises `KvError`."""
+        """Remember a script, and return its SHA-1. If the store has room for it, write it there. Raises `KvError`."""
         sha = self.remember(text)
-        await self._client.put(self._prefix + sha, text)
+        stored = await self._client.range(prefix=self._prefix, count_only=True)
+        if stored.count < _STORED_MAX and not stored.more:  # a count ends after 64 MiB
+            await self._client.put(self._prefix + sha, text)
         return sha
 
     async def forget_all(self, caller: Client) -> None:
         """Delete all scripts, with the access key of the caller. Raises `KvError`."""
         await caller.delete_prefix(self._prefix)
         self._known.clear()
+        self._size_bytes = 0
 
 
 async def with_texts(texts: Texts, steps: Sequence[Command]) -> list[Command]:

@@ -11,6 +11,7 @@ from kvstore.redis.reply import Reply
 from kvstore.redis.times import deadline, is_time_option
 
 _PAIRS = Keys(1, -1, 2)
+_DIGITS_PER_STEP = 512  # of work (`View.spend`)
 
 
 def value_of(db: Database, name: bytes) -> bytes | None:
@@ -208,9 +209,16 @@ def setrange(db: Database, args: Args) -> Reply:
 # --- numbers ----------------------------------------------------------------------------------------------------------
 
 
+def _number(db: Database, name: bytes) -> bytes:
+    """Return the text of a number, which is 0 if there is no such key. Count the work to read a long one."""
+    text = value_of(db, name)
+    if text is not None and len(text) >= _DIGITS_PER_STEP:
+        db.shared.view.spend(len(text) // _DIGITS_PER_STEP)
+    return b"0" if text is None else text
+
+
 def _add(db: Database, name: bytes, increment: int) -> int:
-    old = value_of(db, name)
-    total = (0 if old is None else integer(old)) + increment
+    total = integer(_number(db, name)) + increment
     if not INT64_MIN <= total <= INT64_MAX:
         raise CommandError("ERR increment or decrement would overflow")
     db.make(name, Kind.STRING).set_value(b"%d" % total)
@@ -243,8 +251,7 @@ def decrby(db: Database, args: Args) -> Reply:
 
 @command("INCRBYFLOAT", 3, writes=True)
 def incrbyfloat(db: Database, args: Args) -> Reply:
-    old = value_of(db, args[0])
-    total = decimal_sum(b"0" if old is None else old, args[1])
+    total = decimal_sum(_number(db, args[0]), args[1])
     db.make(args[0], Kind.STRING).set_value(total)
     db.notify("$", "incrbyfloat", args[0])
     return total

@@ -65,6 +65,7 @@ DIFFERS: Final = {
     "PUBSUB": "It knows the subscribers of this gateway",
     "RANDOMKEY": "It chooses one of the first 1,000 keys",
     "ROLE": "A gateway is always a master without replicas",
+    "SCRIPT": "The store keeps 1,000 loaded scripts, or 64 MiB of them. Only their own gateway knows further ones",
     "SORT SORT_RO": "ALPHA compares bytes, whatever the language of the machine is",
     "TIME": "It counts in milliseconds",
     "WAIT": "It returns at once, with the number of other nodes that surely have each write: one in a cluster of three",

@@ -308,7 +308,14 @@ def test_each_new_command_has_a_version() -> None:
 
 @pytest.mark.parametrize(
     "command",
-    ["SETRANGE k{} 1000000 x", "SETBIT k{} 8000000 1", "COPY large k{}", "COPY large k{} DB 1", "BITOP NOT k large"],
+    [
+        "SETRANGE k{} 1000000 x",
+        "SETBIT k{} 8000000 1",
+        "COPY large k{}",
+        "COPY large k{} DB 1",
+        "BITOP NOT k large",
+        "INCRBYFLOAT large 1",
+    ],
 )
 def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command: str) -> None:
     node = Node()

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.client.client import Client
 from kvstore.errors import KvError, OutcomeUnknown, Unavailable
+from kvstore.gateway import scripts
 from kvstore.gateway.copy import Changed, Copy
 from kvstore.model import Block, CommandsResult
 from kvstore.redis import answers
@@ -115,3 +116,13 @@ async def test_a_script_in_a_transaction_keeps_the_selected_database(tmp_path: P
     async with embedded_store(tmp_path / "store") as store:
         with OwnGateway(store, Random(1)).connected() as redis:
             assert (await redis.run(*[tuple(command.split()) for command in commands]))[-1] == b"1"
+
+
+async def test_scripts_fill_neither_the_store_nor_the_gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scripts, "_STORED_MAX", 2)
+    monkeypatch.setattr(scripts, "_REMEMBERED_BYTES_MAX", 30)
+    async with embedded_store(tmp_path / "store") as store:
+        texts = scripts.Texts(store, ROOT)
+        loaded = [await texts.load(b"return %d" % number) for number in range(9)]
+        assert (texts.count, (await store.range(prefix=ROOT)).count) == (3, 2)
+        assert await texts.find(loaded[-1]) == b"return 8"
