@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import random
 import shlex
 import sys
 import tempfile
@@ -35,25 +34,17 @@ from bench import bounds, bulk, machine
 from bench.bounds import Bound
 from bench.exits import exit_code
 from bench.nodes import Nodes
-from bench.results import BenchError, Machine, percentile
-from kvstore import Client, KvError, PutResult
+from bench.paced import ANSWER_S, Latencies, PacedWrites, highest_rate
+from bench.results import BenchError, Machine
+from kvstore import KvError
 from kvstore.raft.snapshot.snapshots import BYTES_PER_S
 
 JOINED_S = 120.0
 P99_RATIO = 5.0
 NEW = "n4"
 
-# Planned writes are sent in batches, this far apart.
-_TICK_S = 0.002
-# Writes without an answer at the same time: some seconds' worth. With more, the rate is not kept, and the run fails.
-_UNANSWERED_MAX = 20_000
-_ANSWER_S = 60.0
-# As many writers find the highest rate as the core benchmark has connections at most.
-_WRITERS_AT_MOST = 256
-_VALUES = 100
 _LOOK_S = 0.1
 _SETTLED_S = 5.0
-_RATE_HELD = 0.95
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -72,17 +63,6 @@ class Options(Struct, frozen=True, kw_only=True):
     @property
     def records(self) -> int:
         return max(1, int(self.gigabytes * 1e9 / (bulk.KEY_BYTES + self.value_bytes)))
-
-
-class Latencies(Struct, frozen=True, kw_only=True):
-    """Latencies of the writes that were planned in one phase. `per_second` counts their answers."""
-
-    writes: int
-    per_second: float
-    p50_ms: float
-    p99_ms: float
-    p999_ms: float
-    max_ms: float
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
@@ -109,76 +89,7 @@ class Report(Struct, kw_only=True):
     bounds: list[Bound] = []
 
 
-class PacedWrites:
-    """Sends writes at a fixed rate, even if answers are late. Latencies count from the planned time of each write."""
-
-    def __init__(self, kv: Client, rate: float, options: Options) -> None:
-        self._kv = kv
-        self._rate = rate
-        self._records = options.records
-        self._chance = random.Random(2)
-        self._values = [self._chance.randbytes(options.value_bytes) for _ in range(_VALUES)]
-        self._waiting: set[asyncio.Task[PutResult]] = set()
-        self._over = False
-        self._failed: BaseException | None = None
-        # (planned time, latency), in seconds.
-        self._answered: list[tuple[float, float]] = []
-        self._task = asyncio.get_running_loop().create_task(self._write())
-
-    async def end(self) -> None:
-        """Send no more, and wait for all answers. Raises the first error of a write."""
-        self._over = True
-        await self._task
-        if self._waiting:
-            await asyncio.wait(self._waiting)
-        if self._failed is not None:
-            raise self._failed
-
-    def between(self, begin: float, end: float) -> Latencies:
-        """Return the latencies of the writes that were planned between two moments. Call `end` first.
-
-        Raises BenchError if the rate was not kept, because then the figures belong to another load.
-        """
-        taken = sorted(latency * 1000 for due, latency in self._answered if begin <= due < end)
-        if len(taken) < _RATE_HELD * self._rate * (end - begin):
-            raise BenchError(
-                f"only {len(taken) / (end - begin):,.0f} of {self._rate:,.0f} writes per second were sent: more than "
-                f"{_UNANSWERED_MAX:,} had no answer, or this process had no time"
-            )
-        return Latencies(
-            writes=len(taken),
-            per_second=len(taken) / (end - begin),
-            p50_ms=percentile(taken, 0.5),
-            p99_ms=percentile(taken, 0.99),
-            p999_ms=percentile(taken, 0.999),
-            max_ms=taken[-1],
-        )
-
-    async def _write(self) -> None:
-        began = time.monotonic()
-        sent = 0
-        while not self._over and self._failed is None:
-            now_due = int((time.monotonic() - began) * self._rate)
-            while sent < now_due and len(self._waiting) < _UNANSWERED_MAX:
-                self._send(began + sent / self._rate)
-                sent += 1
-            await asyncio.sleep(_TICK_S)
-
-    def _send(self, due: float) -> None:
-        key = bulk.key_of(self._chance.randrange(self._records))
-        call = asyncio.get_running_loop().create_task(self._kv.put(key, self._chance.choice(self._values)))
-
-        def answered(call: asyncio.Task[PutResult]) -> None:
-            self._waiting.discard(call)
-            self._answered.append((due, time.monotonic() - due))
-            if not call.cancelled() and call.exception() is not None:
-                self._failed = self._failed or call.exception()
-
-        self._waiting.add(call)
-        call.add_done_callback(answered)
-
-
-class _Joining:
+class Joining:
     """The new node. A thread watches it, so the loop of the load is not disturbed."""
 
     def __init__(self, cluster: Nodes, limit_s: float, shown: Console) -> None:
@@ -218,10 +129,10 @@ class _Joining:
             return 0
 
     def _log_tail(self) -> str:
-        return "\n".join(next(iter(_log_of_new(self._cluster)), "").splitlines()[-10:])
+        return "\n".join(next(iter(log_of_new(self._cluster)), "").splitlines()[-10:])
 
 
-def _log_of_new(cluster: Nodes) -> list[str]:
+def log_of_new(cluster: Nodes) -> list[str]:
     return [cluster.log(address).read_text() for address, name in cluster.names.items() if name == NEW]
 
 
@@ -248,35 +159,18 @@ class _LogLine(Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
-async def _most(kv: Client, options: Options) -> float:
-    """Return how many writes per second are answered at most."""
-    chance = random.Random(1)
-    values = [chance.randbytes(options.value_bytes) for _ in range(_VALUES)]
-    began = time.monotonic()
-    done = 0
-
-    async def write() -> None:
-        nonlocal done
-        while time.monotonic() - began < options.most_s:
-            await kv.put(bulk.key_of(chance.randrange(options.records)), chance.choice(values))
-            done += 1
-
-    await asyncio.gather(*(write() for _ in range(_WRITERS_AT_MOST)))
-    return done / (time.monotonic() - began)
-
-
 async def _measure(cluster: Nodes, options: Options, report: Report, console: Console) -> None:
-    async with kvstore.connect(",".join(cluster.endpoints), timeout_s=_ANSWER_S) as kv:
+    async with kvstore.connect(",".join(cluster.endpoints), timeout_s=ANSWER_S) as kv:
         with console.status("finding the highest rate of writes"):
-            report.most_per_second = await _most(kv, options)
+            report.most_per_second = await highest_rate(kv, options.records, options.value_bytes, options.most_s)
         report.rate = options.share * report.most_per_second
         console.print(f"at most {report.most_per_second:,.0f} writes/s; now {report.rate:,.0f}/s", highlight=False)
-        writes = PacedWrites(kv, report.rate, options)
-        joining = _Joining(cluster, 2 * options.joined_s, console)
+        writes = PacedWrites(kv, report.rate, options.records, options.value_bytes)
+        joining = Joining(cluster, 2 * options.joined_s, console)
         try:
             # Let the nodes finish the work that the highest rate has caused.
             await asyncio.sleep(_SETTLED_S)
-            term = _term(cluster)
+            term = cluster.term()
             quiet = time.monotonic()
             with console.status("a quiet period"):
                 await asyncio.sleep(options.quiet_s)
@@ -286,15 +180,10 @@ async def _measure(cluster: Nodes, options: Options, report: Report, console: Co
         finally:
             joining.stop()
             await writes.end()
-        report.elections = _term(cluster) - term
+        report.elections = cluster.term() - term
     report.quiet, report.joining = writes.between(quiet, begin), writes.between(begin, end)
     report.voter_s, report.joined_s = joining.voter_s, joining.joined_s
-    report.snapshots = [one for log in _log_of_new(cluster) for one in snapshots_in(log)]
-
-
-def _term(cluster: Nodes) -> int:
-    """Return the highest term that any node knows. So an election without a winner counts as well."""
-    return max(cluster.look(address).term for address in cluster.names)
+    report.snapshots = [one for log in log_of_new(cluster) for one in snapshots_in(log)]
 
 
 def judge(options: Options, report: Report) -> list[Bound]:

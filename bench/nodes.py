@@ -14,13 +14,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from bench.cluster import Caller, Cluster
-from bench.processes import Server, free_ports, wait_until
+from bench.processes import CHECKOUT, Server, free_ports, wait_until
 from bench.results import BenchError
 from kvstore.model import Member, NodeStatus
 
 # Longer than every bound. If something takes longer, it has failed.
 COMES_BACK_S = 120.0
-_CHECKOUT = Path(__file__).parent.parent
 
 
 class Nodes(Cluster):
@@ -92,7 +91,7 @@ class Nodes(Cluster):
         line = [sys.executable, "-m", "kvstore.cli.main", command, "--name", member.name, "--data-dir", data, *where]
         # Run in this checkout, so that `-m` finds the product that is measured.
         self._servers[member.client_address] = Server(
-            f"node {member.name}", [*line, "--with-parent"], self.log(member.client_address), directory=_CHECKOUT
+            f"node {member.name}", [*line, "--with-parent"], self.log(member.client_address), directory=CHECKOUT
         )
 
     # --- the state of nodes -------------------------------------------------------------------------------------------
@@ -134,6 +133,10 @@ class Nodes(Cluster):
             return known if known and status.applied_index >= known else None
 
         return wait_until(f"{server.name} to catch up", look, [server], COMES_BACK_S)
+
+    def term(self) -> int:
+        """Return the highest term that any node knows. So an election without a winner counts as well."""
+        return max(self.look(address).term for address in self.names)
 
     def committed(self) -> int:
         """Return the commit index that the leader knows."""

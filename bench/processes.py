@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from bench.results import BenchError
 
+CHECKOUT = Path(__file__).resolve().parent.parent
 _T = TypeVar("_T")
 # How long a server may take to end before it is killed. Its data is thrown away, so killing does no harm.
 STOP_S = 10.0
