@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bench import backups, core, http, micro, protection, redis_gateway, watches
+from bench import backups, compare, core, http, micro, protection, redis_gateway, summary, tail, watches
 from bench.core import Options
 from bench.exits import exit_code
 from bench.results import Report
@@ -50,6 +50,9 @@ def main() -> int:
     protection.add_arguments(commands.add_parser("access", help="the same for access keys"))
     redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, in turn"))
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
+    compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, in turn"))
+    tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
+    summary.add_arguments(commands.add_parser("report", help="core, http and tail in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
     options, others = parser.parse_known_args()
     if options.command == "micro":
@@ -82,8 +85,9 @@ def main() -> int:
     if options.command in ("tls", "access"):
         tried = protection.TLS if options.command == "tls" else protection.ACCESS_KEYS
         return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
-    if options.command == "redis":
-        return exit_code(lambda: redis_gateway.run(options, console), console)
+    runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
+    if options.command in runs:
+        return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":
         try:
             chosen_http = http.options_of(options)

@@ -42,7 +42,7 @@ _EVERY_ROUND = (
 _MATRIX = tuple(
     Point(kind=kind, connections=connections, pipeline=pipeline)
     for kind in Kind
-    for connections, pipeline in ((1, 1), (64, 1), (256, 1), (64, 16))
+    for connections, pipeline in ((1, 1), (8, 1), (64, 1), (256, 1), (64, 16))
 )
 _CEILING = (Point(kind=Kind.PUT, connections=256), Point(kind=Kind.ORDER_HOT, connections=64, pipeline=16))
 

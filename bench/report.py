@@ -10,6 +10,7 @@ from rich.table import Table
 
 from bench.peers import etcd, postgres
 from bench.results import (
+    Machine,
     Measurement,
     Report,
     Threshold,
@@ -76,11 +77,8 @@ def threshold(
 
 def show(report: Report, console: Console, ours: str = OURS) -> None:
     """Print a report. `ours` is the system that the others are compared with."""
-    machine = report.machine
     console.print(
-        f"\n{machine.cpu}, {machine.cores} cores (shared by nodes and load), {machine.kernel}, "
-        f"Python {machine.python}, {machine.filesystem}, fdatasync p50 {machine.fdatasync_512_p50_ms:.2f} ms (512 B), "
-        f"{machine.fdatasync_4096_p50_ms:.2f} ms (4 KiB)\n"
+        f"\n{machine_line(report.machine)}\n"
         f"{report.started}: {report.command}; windows of {report.window_s:g} s after {report.warmup_s:g} s",
         highlight=False,
     )
@@ -93,16 +91,29 @@ def show(report: Report, console: Console, ours: str = OURS) -> None:
             f"server that only answers, {cpu:.1f} µs of CPU each: one core of it would send {1e6 / cpu:,.0f}/s",
             highlight=False,
         )
-    noisy = [one for one in merged if one.others_cores is not None and one.others_cores > 0.1]
-    if noisy:
-        worst = max(one.others_cores or 0.0 for one in noisy)
-        console.print(
-            f"[yellow]Other processes used up to {worst:.2f} cores during {len(noisy)} of {len(merged)} points "
-            f"(marked *): those figures are too low.[/yellow]",
-            highlight=False,
-        )
+    if warning := noise(merged):
+        console.print(f"[yellow]{warning} They are marked *.[/yellow]", highlight=False)
     for threshold in report.thresholds:
         console.print(_verdict(threshold), highlight=False)
+
+
+def machine_line(machine: Machine) -> str:
+    return (
+        f"{machine.cpu}, {machine.cores} cores (shared by nodes and load), {machine.kernel}, "
+        f"Python {machine.python}, {machine.filesystem}, fdatasync p50 {machine.fdatasync_512_p50_ms:.2f} ms (512 B), "
+        f"{machine.fdatasync_4096_p50_ms:.2f} ms (4 KiB)"
+    )
+
+
+def noise(measurements: Sequence[Measurement]) -> str:
+    """Return a warning if other processes have disturbed a measurement, otherwise ""."""
+    noisy = [one.others_cores for one in measurements if one.others_cores is not None and one.others_cores > 0.1]
+    if not noisy:
+        return ""
+    return (
+        f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} points: "
+        "those rates are too low."
+    )
 
 
 def _table(merged: Sequence[Measurement], our_name: str) -> Table:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from enum import StrEnum
+from functools import cache
 
 from kvstore import codec
 from kvstore.model import Add, Mutation, Put, Range, Txn
@@ -46,6 +47,7 @@ RESULT_TAGS = {
 }
 
 
+@cache  # every connection needs the same values, and to seed a generator for each one takes seconds
 def value_of(number: int) -> bytes:
     """Return a value of VALUE_BYTES, the same for the same number. It compresses about as little as real data."""
     return random.Random(number).randbytes(VALUE_BYTES * 3 // 4).hex().encode()[:VALUE_BYTES]

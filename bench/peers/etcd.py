@@ -79,12 +79,12 @@ class Etcd:
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
         for workload, connections in (("put", 1), ("put", 256)):
-            yield self._measured(workload, connections)
+            yield self.measure_one(workload, connections)
         if everything:
             for workload, connections in (("put", 64), ("get", 1), ("get", 64)):
-                yield self._measured(workload, connections)
+                yield self.measure_one(workload, connections)
 
-    def _measured(self, workload: str, connections: int) -> Measurement:
+    def measure_one(self, workload: str, connections: int) -> Measurement:
         self._load(workload, connections, self._durations.warmup_s)
         return self._load(workload, connections, self._durations.window_s)
 

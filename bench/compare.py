@@ -1,0 +1,171 @@
+"""`python -m bench compare COMMIT`: is the working tree faster than a commit?
+
+The speed of a machine changes from minute to minute. So both trees are measured directly after each other, workload by
+workload, and they take turns to be first. Each round gives one ratio. The median of these ratios counts.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import msgspec
+from msgspec import Struct
+from rich.console import Console
+
+from bench import bounds, http, machine, markdown, people, report, side
+from bench.arguments import between, some_of
+from bench.peers.etcd import Etcd
+from bench.peers.peer import Durations
+from bench.peers.web.fastapi import FastApi
+from bench.processes import CHECKOUT, Server, run_tool, wait_until
+from bench.results import BenchError, Machine, Measurement
+from bench.websystem import Workload
+from bench.workloads import Kind
+from bench.wrk import Wrk
+
+TREE = "working tree"
+# Name on the command line -> workload, connections, peer.
+_WORKLOADS = {
+    "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
+    "users": (Workload.USERS, http.CONNECTIONS, ""),
+    "order-hot": (Kind.ORDER_HOT, 64, ""),
+    "put": (Kind.PUT, 1, "etcd"),
+}
+# One measurement takes a minute at most, and its start some seconds. After this time, something hangs.
+_HANGS_S = 300.0
+
+# Starts a system with its data in a directory, measures it, and stops it.
+_Measure = Callable[[Path], Measurement]
+
+
+class Comparison(Struct, frozen=True, kw_only=True):
+    machine: Machine
+    command: str
+    measurements: list[Measurement]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("commit", help="the commit to compare with, for example HEAD")
+    add("--workloads", type=some_of(_WORKLOADS), default=",".join(_WORKLOADS), help="some of %(default)s")
+    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="some of %(default)s; or none")
+    add("--rounds", type=between(1, 100), default=3, help="how often each is measured (default: %(default)s)")
+    add("--window", type=between(1, 60), default=3, help="seconds measured for each figure (default: %(default)s)")
+    add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    add("--json", type=Path, help="also write all results to this file")
+
+
+def run(options: argparse.Namespace, console: Console) -> int:
+    """Measure, print and return 0. Raises BenchError if the commit is unknown or a measurement fails."""
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
+        scratch = Path(name).resolve()
+        scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
+        commit = _extract(options.commit, scratch / "source")
+        result = Comparison(
+            machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
+        )
+        for turn, system, measure in _turns(options, {TREE: CHECKOUT, commit: scratch / "source"}):
+            with tempfile.TemporaryDirectory(dir=scratch) as data:
+                os.chmod(data, 0o711)
+                one = msgspec.structs.replace(measure(Path(data)), system=system, round=turn)
+            console.out(f"round {turn + 1}: {one.workload}, {system}: {one.per_second:,.0f}/s", highlight=False)
+            result.measurements.append(one)
+    head = ("workload", "figure", TREE, "compared with", "its figure", "ratio")
+    parts = (
+        f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds",
+        markdown.table(head, rows(result.measurements)),
+        report.noise(result.measurements),
+    )
+    console.out(*parts, sep="\n\n", highlight=False)
+    bounds.write_json(options.json, result, console)
+    return 0
+
+
+def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, ...]]:
+    """Yield one row for each figure that the working tree and another system both have."""
+    rounds: dict[tuple[str, str], list[dict[str, float]]] = {}
+    for one in measurements:
+        rounds.setdefault((f"{one.workload} at {one.connections}", one.system), []).append(_figures(one))
+    for (workload, system), others in rounds.items():
+        for figure in rounds[workload, TREE][0]:
+            if system != TREE and all(other.get(figure) for other in others):
+                ours, theirs = [one[figure] for one in rounds[workload, TREE]], [one[figure] for one in others]
+                ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
+                yield workload, figure, _spread(ours), system, _spread(theirs), _spread(ratios)
+
+
+def _figures(one: Measurement) -> dict[str, float]:
+    cpu_us = {part: used for part, used in one.cpu_us_per_op.items() if part != "generator"}
+    if "leader" in cpu_us:
+        cpu_us["leader + followers"] = cpu_us["leader"] + cpu_us["followers"]
+    named = {f"CPU µs, {part}": used for part, used in cpu_us.items()}
+    return {"per second": one.per_second, "p50 ms": one.p50_ms or 0.0, **named}
+
+
+def _spread(values: Sequence[float]) -> str:
+    middle, lowest, highest = map(markdown.number, (median(values), min(values), max(values)))
+    return f"{middle} ({lowest} to {highest})" if len(values) > 1 else middle
+
+
+def _extract(commit: str, tree: Path) -> str:
+    """Write the source of a commit into the new directory `tree`, and return its short hash. Raises BenchError."""
+    git, archive = ["git", "-C", str(CHECKOUT)], f"{tree}.tar"
+    short = run_tool([*git, "rev-parse", "--verify", "--short", f"{commit}^{{commit}}"], timeout_s=_HANGS_S).strip()
+    run_tool([*git, "archive", "--output", archive, short, "kvstore", "services", "bench"], timeout_s=_HANGS_S)
+    tree.mkdir()
+    run_tool(["tar", "-xf", archive, "-C", str(tree)], timeout_s=_HANGS_S)
+    return short
+
+
+def _turns(options: argparse.Namespace, trees: dict[str, Path]) -> Iterator[tuple[int, str, _Measure]]:
+    """Yield the round, the system and the function of each measurement, in their order."""
+    durations = Durations(side.KEYS, min(2, options.window), options.window)
+    for turn in range(options.rounds):
+        for name in options.workloads:
+            workload, connections, peer = _WORKLOADS[name]
+            for system in reversed(trees) if turn % 2 else trees:
+                yield turn, system, partial(_tree, system, trees[system], workload, connections, durations)
+            if peer in options.peers:
+                yield turn, peer, partial(_PEERS[peer], durations)
+
+
+def _tree(system: str, tree: Path, workload: str, connections: int, durations: Durations, data: Path) -> Measurement:
+    arguments = (workload, connections, durations.warmup_s, durations.window_s, data)
+    # -P keeps the script's directory out of the path. PYTHONPATH comes before an installed kvstore.
+    command = [sys.executable, "-P", side.__file__, *map(str, arguments)]
+    environment = {**os.environ, "PYTHONPATH": str(tree)}
+    child = Server(f"{workload}, {system}", command, data / "side.log", environment=environment, directory=tree)
+    try:
+        if wait_until(child.name, child.ended, timeout_s=_HANGS_S) != 0:
+            raise BenchError(f"{child.name} failed:\n{child.output_tail()}")
+    finally:
+        child.stop()
+    return msgspec.json.decode((data / "result.json").read_bytes(), type=Measurement)
+
+
+def _fastapi(durations: Durations, data: Path) -> Measurement:
+    options = http.Options(peers=(), warmup_s=durations.warmup_s, window_s=durations.window_s)
+    peer, everyone = FastApi(), people.make(data, side.USERS)
+    with ExitStack() as stack:
+        stack.callback(peer.stop)
+        peer.start(data, everyone)
+        return http.measure(peer, everyone, options, Wrk("wrk"), data)
+
+
+def _etcd(durations: Durations, data: Path) -> Measurement:
+    peer = Etcd(durations)
+    with ExitStack() as stack:
+        stack.callback(peer.stop)
+        peer.start(data)
+        return peer.measure_one("put", 1)
+
+
+_PEERS = {"fastapi": _fastapi, "etcd": _etcd}

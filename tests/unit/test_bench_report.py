@@ -1,0 +1,119 @@
+"""`python -m bench compare`, `tail` and `report`: their figures and verdicts, without a cluster."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from rich.console import Console
+from rocksdict import Rdict
+
+from bench import compare, report, side, summary, tail
+from bench.paced import Latencies, Write
+from bench.peers import postgres
+from bench.processes import CHECKOUT
+from bench.results import BenchError, Machine, Measurement, Report
+from bench.tail import Span, Tail
+
+
+def measured(system: str, rate: int, workload: str = "order-hot") -> Measurement:
+    one = Measurement(system=system, workload=workload, connections=64, seconds=1, operations=rate, per_second=rate)
+    return replace(one, cpu_us_per_op={"leader": 10.0, "followers": 20.0, "generator": 5.0})
+
+
+SEEN = Latencies(writes=9000, per_second=1000, p50_ms=2, p99_ms=10, p999_ms=40, max_ms=500)
+TAIL = Tail(
+    started="today",
+    loop_ns=tail.USUAL_LOOP_NS,
+    records=10,
+    value_bytes=100,
+    most_per_second=2000,
+    overall=SEEN,
+    phases=[(Span("backup", 0, 4), SEEN), (Span("join", 4, 9), SEEN)],
+    jobs=[Span("flush", 2, 3, "n1"), Span("compaction", 5.2, 7, "n2")],
+    slowest=[Write(1, 8, 1), Write(5, 500, 1)],
+    leader="n1",
+    elections=0,
+    backup_bytes=1000,
+    snapshot_bytes=1000,
+    history_compacted=True,
+)
+STORE = Report(
+    machine=Machine(
+        cpu="x", cores=2, kernel="x", python="x", filesystem="x", fdatasync_512_p50_ms=1, fdatasync_4096_p50_ms=1
+    ),
+    command="python -m bench report",
+    started="today",
+    window_s=1,
+    warmup_s=1,
+    generator_ceiling=(),
+    measurements=(
+        measured(report.OURS, 6000),
+        measured(postgres.SYSTEM, 1000),
+        measured(postgres.SYSTEM, 1500, "order-hot, stock last"),
+        measured(postgres.SYSTEM, 3000, "order-hot, 2 rows"),
+    ),
+    thresholds=(),
+)
+
+
+def test_a_ratio_compares_two_figures_of_the_same_round() -> None:
+    ours = [measured(compare.TREE, rate) for rate in (200, 300, 800)]
+    theirs = [measured("old", rate) for rate in (100, 300, 200)]
+    rows = {row[1]: row[2:] for row in compare.rows(ours + theirs)}
+    assert rows["per second"] == ("300 (200 to 800)", "old", "200 (100 to 300)", "2.00 (1.00 to 4.00)")
+    assert rows["CPU µs, leader + followers"][0].startswith("30.0")
+
+
+def test_a_side_refuses_code_from_another_tree(tmp_path: Path) -> None:
+    with pytest.raises(BenchError, match="comes from"):
+        side.check_imports(tmp_path)
+
+
+def test_the_bound_of_the_tail_follows_the_machine_and_needs_a_compaction() -> None:
+    slow = replace(TAIL, loop_ns=5 * tail.USUAL_LOOP_NS)
+    assert (TAIL.verdict, slow.verdict) == ("NOT MET", "met")
+    assert replace(slow, jobs=[]).verdict.startswith("not proven")
+
+
+def test_flushes_and_compactions_are_found_in_the_log_of_a_real_rocksdb(tmp_path: Path) -> None:
+    began = time.time()
+    database = Rdict(str(tmp_path))
+    for value in (b"1", b"2"):
+        database[b"a"] = database[b"z"] = value  # the files overlap, so they must be merged
+        database.flush()
+    database.compact_range(None, None)
+    database.close()
+    log = (tmp_path / "LOG").read_text()
+    jobs = tail.jobs_in(log, "n1", began, 3600)
+    assert [job.name for job in jobs] == ["flush", "flush", "compaction"]
+    assert all(0 < job.begin_s <= job.end_s < 3600 for job in jobs)
+    assert tail.jobs_in(log, "n1", began + 3600, 60) == []
+
+
+def test_a_report_is_drawn_again_from_its_json(tmp_path: Path) -> None:
+    file = tmp_path / "report.json"
+    file.write_bytes(msgspec.json.encode(summary.Summary(commit="abc", store=STORE, over_load=[SEEN], long_run=TAIL)))
+    parser = argparse.ArgumentParser()
+    summary.add_arguments(parser)
+    summary.run(parser.parse_args(["--from-json", str(file), "--out", str(tmp_path)]), Console(file=io.StringIO()))
+    page = (tmp_path / "report.md").read_text(encoding="utf-8")
+    assert "| join, compaction on n2 |" in page
+    assert [f"({plot.name})" in page for plot in tmp_path.glob("*.svg")] == [True] * 4
+
+
+def test_only_the_marked_part_of_the_readme_is_written() -> None:
+    result = summary.Summary(commit="abc", store=STORE)
+    before = (CHECKOUT / "README.md").read_text(encoding="utf-8")
+    after = summary.with_figures(before, result)
+    assert f"| 6,000/s | {postgres.SYSTEM}: 1,500/s | 4.00 " in after
+    assert after.startswith(before.partition(summary.BEGIN)[0])
+    assert after.endswith(before.partition(summary.END)[2])
+    assert summary.with_figures(after, result) == after
+    with pytest.raises(BenchError, match="no place"):
+        summary.with_figures("# A page", result)
