@@ -76,7 +76,7 @@ def test_records_of_older_versions_can_be_read(draft: Draft) -> None:
     old: dict[str, Any] = json.loads(encode(draft.order))
     assert decode_order(json.dumps({**old, "needs_attention": "late_capture"})).attention_codes == ("late_capture",)
     assert decode_order(json.dumps({**old, "needs_attention": ""})).attention_codes == ()
-    del old["needs_attention"]
+    assert "needs_attention" not in old
     assert decode_order(json.dumps(old)).attention_codes == ()
     draft.want_attention("late_capture")
     draft.want_attention("refund_failed")

@@ -36,7 +36,7 @@ def steers(text: str) -> bool:
 
 def terminal(monkeypatch: pytest.MonkeyPatch, columns: int = 80) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    monkeypatch.setattr(shutil, "get_terminal_size", lambda: os.terminal_size((columns, 24)))
+    monkeypatch.setattr(shutil, "get_terminal_size", lambda **_: os.terminal_size((columns, 24)))
 
 
 def test_every_way_to_print_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
