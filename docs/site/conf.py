@@ -23,6 +23,7 @@ NAVIGATION = {
         "docs/consistency": "How fresh a read is",
         "docs/deploy": "Deploy",
         "docs/operations": "Operations",
+        "docs/performance": "Performance",
         "docs/security": "Security",
         "docs/certificates": "Certificates",
         "docs/access": "Access keys",
