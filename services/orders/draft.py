@@ -99,11 +99,10 @@ def order_ranges(order_id: int) -> list[kvstore.Range]:
     """Return the ranges to read for an order: its record, its parts of each kind, and its address. `full_order` makes a
     `FullOrder` from the results. An order has a limited number of parts."""
     prefixes = (part_prefix(kind, order_id) for kind in ("payment", "refund", "shipment", "return"))
-    address = address_key(order_id)
     return [
         kvstore.Range(order_key(order_id)),
         *(kvstore.Range(one, kvstore.prefix_end(one)) for one in prefixes),
-        kvstore.Range(address, address + b"\0", keys_only=True),
+        kvstore.Range(address_key(order_id), keys_only=True),
     ]
 
 

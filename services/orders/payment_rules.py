@@ -111,7 +111,9 @@ def capture(draft: Draft, attempt: int, amount: int | None = None) -> Payment:
         raise Problem("order_state", f"A payment of an order that is {order.state} cannot be captured")
     rest = min(payment.authorised, order.owed) - payment.captured
     amount = rest if amount is None else amount
-    if rest <= 0 or amount > rest or payment.captures >= CAPTURES_MAX:
+    if payment.captures >= CAPTURES_MAX:
+        raise _too_large(f"A payment may have at most {CAPTURES_MAX} captures: cancel the goods that are not paid")
+    if rest <= 0 or amount > rest:
         raise _too_large(f"At most {amount_text(max(rest, 0), order.currency)} may still be captured")
     number = payment.captures + 1
     key = request_key(order.id, attempt, Operation.CAPTURE, number)

@@ -163,8 +163,8 @@ class OrderPlacement:
                 # The cached products may be stale. Read them again, and decide again.
                 self._catalogue.forget(line.sku for line in requested.lines)
                 if problem.code == "unknown_product" and given.lines is not UNSET:
-                    given = msgspec.structs.replace(given, lines=await self._with_canonical_skus(given.lines))
-                    requested = await self._requested_lines(given, user_id)
+                    requested = RequestedLines(await self._with_canonical_skus(given.lines))
+                    given = msgspec.structs.replace(given, lines=requested.lines)
                 products, order = await self._price(given, requested, user_id)
             unchanged: list[kvstore.Compare] = []
             if not all(map(_PLENTY, products)):
