@@ -1,0 +1,190 @@
+"""The exact numbers of rate limits, throttles, tokens and shared leases, with a clock that the test owns."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from typing import Any
+
+import jwt
+import pytest
+
+import kvstore
+from services.problems import Problem
+from services.store.ids import now_ms
+from services.store.leases import LEASE_RECORDS_MAX, SharedLease
+from services.users import passwords, throttle
+from services.users.passwords import Passwords, check_length
+from services.users.throttle import AttemptCounter, Rule, Throttle
+from services.web import limits
+from services.web.ended_sessions import ALL_EVERY_S, LOOK_EVERY_S, EndedSessions, ended_key
+from services.web.limits import Allowance, Limit
+from services.web.signing_keys import CURRENT_AGE_S, REFRESH_INTERVAL_S, SigningKeys, rotate
+from services.web.tokens import TOKEN_TTL_S, Caller, Role, Tokens
+
+OFFICE = "192.0.2.1"
+
+
+class Clock:
+    now_s = 1000.0
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+def test_a_client_is_told_what_is_left_of_its_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "_CLIENTS_MAX", 2)
+    limit = Limit("api", 3, 60.0, Clock())
+
+    def take(client: str) -> str:
+        return limit.headers(limit.take(client))["RateLimit"]
+
+    assert [take("ada") for _ in range(3)] == ['"api";r=2;t=20', '"api";r=1;t=40', '"api";r=0;t=60']
+    for other in ("bob", "bob", "eve"):
+        with pytest.raises(Problem, match="Wait 20 s"):
+            take("ada")
+        take(other)
+    assert take("bob") == '"api";r=2;t=20', "the longest idle client is forgotten"
+
+
+@pytest.mark.parametrize(("user_id", "kib", "wait_s"), [(1, 3, 460_800), (2, 48, 1800)])
+def test_large_answers_use_up_the_allowance_of_a_customer_and_an_address(user_id: int, kib: int, wait_s: int) -> None:
+    clock = Clock()
+    allowance = Allowance("orders", 3, clock)
+    allowance.add(1, OFFICE, 9 * 1024)
+    allowance.add(3, OFFICE, 15 * 1024)
+    with pytest.raises(Problem) as refused:
+        allowance.take(user_id, OFFICE)
+    assert refused.value.headers == {
+        "Retry-After": str(wait_s),
+        "RateLimit-Policy": f'"orders-stored";q={kib};w=86400',
+        "RateLimit": f'"orders-stored";r=0;t={wait_s}',
+    }
+    clock.now_s += wait_s
+    allowance.take(user_id, OFFICE)
+
+
+async def test_a_password_has_8_to_128_characters_and_a_hash_of_known_cost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "HASHING_MAX", 1)
+    with closing(Passwords()) as hashing:
+        for _ in range(2):
+            hashed, second = await asyncio.gather(hashing.hash("one"), hashing.hash("two"), return_exceptions=True)
+            assert str(hashed).startswith("$argon2id$v=19$m=19456,t=2,p=1$")
+            assert isinstance(second, Problem)
+            assert second.code == "overloaded"
+    for good, bad in ((8, 7), (128, 129)):
+        check_length("x" * good)
+        with pytest.raises(Problem, match="8 to 128") as refused:
+            check_length("x" * bad)
+        assert [(one.pointer, one.code) for one in refused.value.errors] == [("/password", "invalid_value")]
+
+
+async def test_the_pauses_of_a_throttle_double_and_shrink(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at_ms = 100_000
+    counting = Throttle(store, lambda: at_ms)
+    counters = [AttemptCounter(Rule("test", free=2, leak_s=4.0, pause_s=2.0, pause_max_s=8.0), "ada")]
+
+    async def attempt(after_ms: int) -> object:
+        """Return the level and the pause in milliseconds, or the header of the refusal."""
+        nonlocal at_ms
+        at_ms += after_ms
+        try:
+            (raised,) = await counting.count_attempt("mail_throttled", counters)
+        except Problem as problem:
+            return problem.headers
+        return raised.attempts.level, raised.attempts.next_ms - at_ms
+
+    assert counters[0].rule.level_max == 5
+    first = await counting.count_attempt("mail_throttled", counters)
+    assert await attempt(0) == (2, 0)
+    await counting.undo(first)  # the other attempt still counts
+    assert [await attempt(0), await attempt(0)] == [(2, 0), (3, 2000)]
+    assert [await attempt(999), await attempt(1000)] == [{"Retry-After": "2"}, {"Retry-After": "1"}]
+    assert [await attempt(1), await attempt(8000), await attempt(60_000)] == [(3.5, 2828), (2.5, 1414), (1, 0)]
+    assert await attempt(-60_000) == {"Retry-After": "8"}, "a wrong clock causes at most the longest pause"
+    monkeypatch.setattr(throttle, "_RACES_MAX", 0)
+    assert await attempt(0) == {"Retry-After": "1"}
+
+
+async def test_only_an_unknown_signing_key_costs_a_read(store: kvstore.Client) -> None:
+    clock = Clock()
+    keys = SigningKeys(store, clock)
+    first = await keys.current()
+    assert (len(first.kid), len(first.secret)) == (16, 32)
+    second = await rotate(store)
+    assert await keys.find(second) is None, "forged tokens must not overload the store"
+    clock.now_s += REFRESH_INTERVAL_S
+    assert await keys.find(first.kid) == first
+    assert await keys.current() == first, "the known key was found without the store"
+    assert await keys.find(second) == await keys.current() != first
+    third = await rotate(store)
+    clock.now_s += CURRENT_AGE_S
+    assert (await keys.current()).kid == second
+    clock.now_s += 0.5
+    assert (await keys.current()).kid == third
+
+
+async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> None:
+    clock, keys = Clock(), SigningKeys(store, Clock())
+    tokens = Tokens(keys, clock)
+    tokens.ended = EndedSessions(store, TOKEN_TTL_S, Clock())
+    token, key = await tokens.issue(7, Role.STAFF, "desk"), await keys.current()
+    header, claims = f"Bearer {token}", jwt.decode(token, options={"verify_signature": False})
+    assert len(claims["jti"]) == 16
+
+    def forged(typ: str = "JWT", **changes: Any) -> str:
+        return f"Bearer {jwt.encode(claims | changes, key.secret, headers={'kid': key.kid, 'typ': typ})}"
+
+    async def refusal(sent: str) -> str:
+        assert tokens.known(sent) is None
+        with pytest.raises(Problem) as refused:
+            await tokens.verify(sent)
+        challenge = f'Bearer error="invalid_token", error_description="{refused.value.detail}"'
+        assert refused.value.headers == {"WWW-Authenticate": challenge}
+        return refused.value.code
+
+    await tokens.verify(forged(iat=1060, exp=1061))
+    for wrong in (forged(iat=1061), forged(exp=1000), forged(iss="x"), forged(sub="x"), forged("x"), f"Basic {token}"):
+        assert await refusal(wrong) == "invalid_token"
+    other = await tokens.verify(forged(sid="phone"))
+    tokens.ended.learn(["phone"])
+    assert not await tokens.is_still_good(other)
+    assert await refusal(forged(sid="phone")) == "invalid_token"
+    clock.now_s = 1604.0
+    caller = await tokens.verify(header)
+    assert caller == tokens.known(header) == Caller(7, Role.STAFF, "desk", 1605)
+    assert await tokens.is_still_good(caller)
+    clock.now_s = 1605.0
+    assert not await tokens.is_still_good(caller)
+    assert [await refusal(header), await refusal(header)] == ["token_expired"] * 2
+
+
+async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.Client) -> None:
+    clock = Clock()
+    ended = EndedSessions(store, 2 * ALL_EVERY_S, clock)
+    ended.learn(["here"])
+    assert await ended.has("here")
+    await store.put(ended_key("elsewhere", now_ms()), b"")
+    await store.put(ended_key("by-a-wrong-clock", 0), b"")
+    for after_s, known in (
+        (LOOK_EVERY_S - 1, [True, False, False]),
+        (LOOK_EVERY_S, [True, True, False]),
+        (ALL_EVERY_S, [True, True, True]),
+        (2 * ALL_EVERY_S, [False, True, True]),
+    ):
+        clock.now_s = Clock.now_s + after_s
+        assert ended.surely_lacks("other") is (after_s < LOOK_EVERY_S)
+        assert [await ended.has(one) for one in ("here", "elsewhere", "by-a-wrong-clock")] == known
+
+
+async def test_a_shared_lease_is_replaced_when_it_is_full_or_old(store: kvstore.Client) -> None:
+    clock = Clock()
+    shared = SharedLease(store, 1000.0, 10.0, clock)
+    first = await shared.take(LEASE_RECORDS_MAX - 1)
+    assert (await store.lease_status(first)).ttl_ms == 1_020_000
+    assert await shared.take() == first
+    second = await shared.take()
+    clock.now_s += 10.0
+    assert len({first, second, await shared.take()}) == 3
