@@ -74,7 +74,8 @@ def main(arguments: list[str]) -> int:
     from tests.mutation.report import Display, print_sums
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the child processes end with this one
-    console, accepted = Console(), read_accepted()
+    # In a file or a pipe, the table keeps the width that it needs.
+    console, accepted = Console(width=None if sys.stdout.isatty() else 140), read_accepted()
     plan = Plan(
         MODULES,
         tuple(files_of_tests(ROOT)),

@@ -223,6 +223,7 @@ def known_metrics() -> dict[str, set[str]]:
     web = Metrics(shop)
     web.began()
     web.ended("GET", "/", 200, 0.0)
+    web.publish()
     WorkMetrics(shop, ["pay"], ["code"])
     found: dict[str, set[str]] = {"up": set()}
     for registry in (registry_of(cast(Any, Node())), shop):
@@ -250,7 +251,7 @@ def queries(panels: Iterable[dict[str, Any]]) -> list[str]:
     return [target["expr"] for panel in panels for target in panel.get("targets", ())]
 
 
-def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
+async def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
     known = known_metrics()
     (dashboard,) = (json.loads(path.read_text()) for path in DEPLOY.glob("grafana/*.json"))
     shown = queries(dashboard["panels"])
@@ -270,7 +271,7 @@ def test_the_panels_of_the_dashboard_have_a_place_each() -> None:
         taken |= cells
 
 
-def test_each_alarm_of_the_operations_page_has_an_alert() -> None:
+async def test_each_alarm_of_the_operations_page_has_an_alert() -> None:
     page = (ROOT / "docs" / "operations.md").read_text()
     table = page.partition("| alarm | what it means, and what to do |")[2].partition("\n\n")[0]
     alarms = {found[1] for line in table.splitlines() if (found := re.match(r"\| `(kvstore_\w+)", line))}
