@@ -16,6 +16,7 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
 from tests.imports import ROOT, imports, name_of, sources, top
@@ -23,6 +24,7 @@ from tests.imports import ROOT, imports, name_of, sources, top
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]
 CLIENT = {"click", "msgspec"}
+DEBIAN_12_PYTHON = "3.11.2"
 
 # Run `code` as if only the client's packages were installed.
 ALONE = f"""
@@ -78,12 +80,25 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     assert f'pysyncobj=={PYSYNCOBJ_VERSION} ; extra == "server"' in needed
 
 
+def pinned_versions() -> dict[str, str]:
+    """Return the version of each package in constraints.txt."""
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    return dict(line.lower().replace("_", "-").split("==") for line in lines if "==" in line)
+
+
+def test_pinned_versions_can_be_installed_with_the_python_of_debian_12() -> None:
+    pinned = pinned_versions()
+    refusing = [
+        f"{one.name} {one.version} needs Python {needed}"
+        for one in metadata.distributions()
+        if packages([one.name]) <= set(pinned)
+        and DEBIAN_12_PYTHON not in SpecifierSet(needed := one.metadata.get("Requires-Python", ""))
+    ]
+    assert not refusing, "choose older versions in constraints.txt"
+
+
 def test_pinned_versions_are_the_tested_ones() -> None:
-    tested = dict(
-        line.lower().replace("_", "-").split("==")
-        for line in (ROOT / "constraints.txt").read_text().splitlines()
-        if "==" in line
-    )
+    tested = pinned_versions()
     extras = PROJECT["optional-dependencies"]
     assert packages([*PROJECT["dependencies"], *(each for extra in extras.values() for each in extra)]) <= set(tested)
     assert f"pysyncobj=={tested['pysyncobj']}" in extras["server"]
