@@ -146,6 +146,11 @@ def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
         yield
     except redis.RedisError as error:
         text = ": ".join([*getattr(error, "__notes__", ()), str(error)])
+        if isinstance(error, redis.AuthenticationError):
+            text += (
+                f" Put redis://:PASSWORD@HOST:PORT into {_SOURCE} for the source, or into {_TARGET} for --to. "
+                "Leave that address out of the command line."
+            )
         if copied := sum(transfer.copied.total() for transfer in transfers):
             text += f" Before that, {copied:,} keys were copied"
         is_away = isinstance(error, (redis.ConnectionError, redis.TimeoutError))

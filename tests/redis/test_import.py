@@ -199,6 +199,12 @@ async def test_a_wrong_address_is_an_error(source: str, target: str, monkeypatch
     assert await command(url, "--to", target) == 2
 
 
+async def test_a_missing_password_is_explained(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+    await asyncio.to_thread(Server(source).one, ("CONFIG", "SET", "requirepass", "a-password"))
+    assert await command(source, "--to", target) == 1
+    assert "into REDIS_URL" in capsys.readouterr().err
+
+
 async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
     for number, options, expected in ((1, (), 1), (2, (), 1), (3, ("--replace",), 3)):
         code = f"#!lua name=lib\nredis.register_function('f', function() return {number} end)"
