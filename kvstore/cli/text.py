@@ -152,12 +152,17 @@ def print_result(output: str, document: Any, text: str) -> None:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     """Print one row a line. If the terminal is too narrow, print one cell a line, so that no address is broken in two.
 
-    The last column is free text. It is not padded, and may be longer than the line.
+    The last column is free text. It is not padded, and may be longer than the line. If it is empty and does not fit,
+    it is left out.
     """
     cells = [[shown(cell) for cell in row] for row in rows]
     widths = [max(map(_columns_of, column)) for column in zip(columns, *cells, strict=True)]
     needed = sum(width + 2 for width in widths[:-1]) + len(columns[-1])
-    if sys.stdout.isatty() and needed > shutil.get_terminal_size().columns:
+    room = shutil.get_terminal_size().columns if sys.stdout.isatty() else needed
+    if needed > room and cells and not any(row[-1] for row in cells):
+        needed -= len(columns[-1]) + 2
+        columns = (*columns[:-1], "")
+    if needed > room:
         name_width = max(map(len, columns))
         blocks = (
             "\n".join(_padded(name, name_width) + cell for name, cell in zip(columns, row, strict=True) if cell)

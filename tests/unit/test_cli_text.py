@@ -111,6 +111,16 @@ def test_an_address_is_never_broken_in_two(monkeypatch: pytest.MonkeyPatch, caps
     assert "address   kv-1.shop.internal.example.org:7421\n" in out, "one line per cell if a row is too long"
 
 
+def test_a_healthy_cluster_fits_80_columns(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    row = ("n1", "127.0.0.1:7421", "follower", "n2", "2", "99", "99", "52", "off", "")
+    terminal(monkeypatch, 80)
+    print_table(cluster.STATUS_COLUMNS, [row])
+    assert capsys.readouterr().out.splitlines() == [
+        "node  address         role      leader  term  commit  applied  revision  tls",
+        "n1    127.0.0.1:7421  follower  n2      2     99      99       52        off",
+    ]
+
+
 def test_columns_stand_below_each_other_in_every_script(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(("key", "value"), [("店", "x"), ("e\u0301", "x"), ("four", "x")])
     assert capsys.readouterr().out == "key   value\n店    x\ne\u0301     x\nfour  x\n"
