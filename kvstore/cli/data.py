@@ -116,6 +116,11 @@ def put(key: str, value: str, lease: int, encoding: str, output: str, connection
 
     VALUE may begin with a dash. Write -- before both arguments if KEY may also begin with a dash, or if VALUE may be
     one of the long options below.
+
+    A VALUE that is only a dash means standard input, even after --. If a script may pass this value, write:
+
+    \b
+      printf %s "$VALUE" | kvstore put -- "$KEY" -
     """
     name = to_bytes(key, encoding)
     data = sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value == "-" else to_bytes(value, encoding)
