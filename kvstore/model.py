@@ -380,7 +380,7 @@ class Export(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     """Read the next page of all records, as they were when the export began. Backups are made of this.
 
     `export` 0 begins an export. Pages are numbered from 0 and read in order. Only the last page can be read again.
-    `limit` is the largest number of records in a page (0: as many as a result holds, at most `EXPORT_RECORDS_MAX`).
+    `limit` is the largest number of records in a page, at most `EXPORT_RECORDS_MAX`. With 0, the node chooses it.
     """
 
     export: int = 0

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
@@ -46,7 +47,8 @@ class PayloadList:
         self._files = files
         self._path = path
         self._image = _Image(0, 0, b"", [])
-        self.is_flush_due = False
+        self.flush_every = math.inf  # entries
+        self.flushed_at: list[int] = []
         self.raises_at: Callable[[int, bytes], bool] = lambda _index, _payload: False
         files.make_dirs(path)
         if files.exists(f"{path}/image"):
@@ -80,11 +82,11 @@ class PayloadList:
             image.members = bytes(payload)
         return f"applied at {index}"
 
-    def flush_due(self) -> bool:
-        return self.is_flush_due
+    def flush_due(self, share: float = 1.0) -> bool:
+        return self._image.index - max(self.flushed_at, default=0) >= share * self.flush_every
 
     def flush(self) -> int:
-        self.is_flush_due = False
+        self.flushed_at.append(self._image.index)
         self._write(self._path)
         return self._image.index
 

@@ -2,6 +2,10 @@
 
 After a restart, only the entries after the last flush are replayed. So after each flush the log can drop older entries.
 It keeps a tail of them for peers that are a little behind.
+
+A flush slows its node down. All nodes apply the same entries, so they would all flush at the same moment, and each write
+would wait for them. So the nodes take turns: the first flush of each node comes after a different share of the usual
+amount. Later flushes keep this distance.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from kvstore.raft.config import RaftConfig
 from kvstore.raft.fsm import StateMachine
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment, Log
@@ -30,6 +35,12 @@ def remover(env: Environment, log: Log) -> Callable[[Callable[[], None]], None]:
     return lambda remove: env.scheduler.run_in_thread(remove, removed)
 
 
+def first_share(config: RaftConfig) -> float:
+    """Return after which share of the usual amount this node flushes first: 1/3, 2/3 or 1 in a cluster of three."""
+    names = sorted({config.name, *(member.name for member in config.members)})
+    return (names.index(config.name) + 1) / len(names)
+
+
 class StateFlush:
     """The flushes of one node.
 
@@ -37,12 +48,18 @@ class StateFlush:
     `failed(error)` is called on the loop if a flush fails.
     """
 
-    __slots__ = ("_done", "_env", "_failed", "_lowest_needed", "_wal", "running")
+    __slots__ = ("_done", "_env", "_failed", "_lowest_needed", "_share", "_wal", "running")
 
     def __init__(
-        self, env: Environment, wal: Wal, lowest_needed: Callable[[int], int], failed: Callable[[BaseException], None]
+        self,
+        env: Environment,
+        config: RaftConfig,
+        wal: Wal,
+        lowest_needed: Callable[[int], int],
+        failed: Callable[[BaseException], None],
     ) -> None:
         self._env = env
+        self._share = first_share(config)
         self._wal = wal
         self._lowest_needed = lowest_needed
         self._failed = failed
@@ -51,7 +68,8 @@ class StateFlush:
 
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due."""
-        if not self.running and machine.flush_due():
+        if not self.running and machine.flush_due(self._share):
+            self._share = 1.0
             self.running = True
             self._env.scheduler.run_in_thread(machine.flush, self._ended)
 

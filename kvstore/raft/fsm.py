@@ -44,8 +44,9 @@ class StateMachine(Protocol):
         node then stops applying for good.
         """
 
-    def flush_due(self) -> bool:
-        """Return whether enough was applied since the last flush to start another."""
+    def flush_due(self, share: float = 1.0) -> bool:
+        """Return whether enough was applied since the last flush to start another. With a `share` of 0.5, half of the
+        usual amount is enough."""
 
     def flush(self) -> int:
         """Make the state durable. Return an index up to which it surely is. Runs in a thread, beside `apply`."""

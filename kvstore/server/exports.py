@@ -22,6 +22,8 @@ from kvstore.system.env import Environment
 EXPORTS_MAX = 4
 # Longer than a client needs to write a page to its disk, and to connect again.
 IDLE_S = 30.0
+# The size of a page, unless the client chooses one. The node needs about 3 ms for it, and does nothing else meanwhile.
+PAGE_RECORDS = 1_000
 
 
 class _UnderWay(Struct):
@@ -62,7 +64,7 @@ class Exports:
         found.used_at = now
         if request.page != found.page:
             export = found.export
-            records, more = export.page(request.limit or model.EXPORT_RECORDS_MAX)
+            records, more = export.page(request.limit or PAGE_RECORDS)
             found.answer = codec.encode_result(
                 model.ExportPage(export.revision, name, export.size_bytes, records, more)
             )

@@ -73,7 +73,7 @@ NOOP = 1
 DATA = 16
 MEMBERS = 17
 
-# The machine asks for a flush after this many requests or bytes, so that a restart has little to replay.
+# The machine asks for a flush after at most this many requests or bytes, so that a restart has little to replay.
 FLUSH_REQUESTS = 50_000
 FLUSH_BYTES = 64 * 1024 * 1024
 
@@ -589,8 +589,9 @@ class Machine:
 
     # --- durability -------------------------------------------------------------------------------------------------
 
-    def flush_due(self) -> bool:
-        return self._unflushed_requests >= FLUSH_REQUESTS or self._unflushed_bytes >= FLUSH_BYTES
+    def flush_due(self, share: float = 1.0) -> bool:
+        # With a sum, two nodes keep the distance between their flushes, even if the size of requests changes.
+        return self._unflushed_requests / FLUSH_REQUESTS + self._unflushed_bytes / FLUSH_BYTES >= share
 
     def flush(self) -> int:
         """Make the state durable, and return an index up to which it surely is. Raises `StorageFailed`. May run in a

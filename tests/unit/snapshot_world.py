@@ -48,7 +48,7 @@ class FileMachine:
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
         raise AssertionError("nothing is applied here")
 
-    def flush_due(self) -> bool:
+    def flush_due(self, share: float = 1.0) -> bool:
         return False
 
     def flush(self) -> int:

@@ -257,7 +257,7 @@ async def test_a_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path
 
 
 async def test_a_backup_under_writes_shows_a_single_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.model.EXPORT_RECORDS_MAX", 100)
+    monkeypatch.setattr("kvstore.server.exports.PAGE_RECORDS", 100)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         for first in range(0, 3000, 1000):
             await kv.txn(success=[kvstore.Put(b"%04d" % number, b"before") for number in range(first, first + 1000)])

@@ -134,7 +134,7 @@ def test_a_failing_disk_ends_an_export_with_an_error(bench: Bench, monkeypatch: 
 
 async def test_a_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Like a store that is written faster than it can be read."""
-    monkeypatch.setattr("kvstore.model.EXPORT_RECORDS_MAX", 100)
+    monkeypatch.setattr("kvstore.server.exports.PAGE_RECORDS", 100)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         for start in range(0, 3000, 1000):
             await kv.txn(success=[Put(b"%04d" % number, b"before") for number in range(start, start + 1000)])

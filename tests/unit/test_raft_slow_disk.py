@@ -26,6 +26,15 @@ def three() -> Cluster:
     return cluster
 
 
+def test_nodes_take_turns_to_flush() -> None:
+    cluster = three()
+    for name in "abc":
+        cluster.machine(name).flush_every = 30
+    for number in range(70):
+        cluster.commit(number)
+    assert [cluster.machine(name).flushed_at for name in "abc"] == [[10, 40, 70], [20, 50], [30, 60]]
+
+
 @pytest.mark.parametrize("sync_s", [0.2, 1.2 * ELECTION_MAX_S])
 def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
     cluster = three()

@@ -211,6 +211,7 @@ def test_a_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: 
     monkeypatch.setattr(machine, "FLUSH_REQUESTS", 3)
     node.apply(Put(b"a", b"1"), Put(b"a", b"2"))
     assert not node.machine.flush_due()
+    assert node.machine.flush_due(share=0.5)
     node.apply(Put(b"a", b"3"))
     assert node.machine.flush_due()
     node.machine.flush()
