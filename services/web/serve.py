@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import gc
 import ipaddress
 import os
 import pkgutil
@@ -41,6 +42,9 @@ from services.web.runner import ServiceRunner
 
 WORKERS_MAX: Final = 64  # one for each core of a very large machine
 BACKLOG: Final = 1024  # after a change of the store's leader, many clients connect at the same moment
+# With Python's defaults, the garbage collector ran after every 18 orders, and took a tenth of the service's time. Few
+# objects of a request are cyclic.
+_GC_THRESHOLDS: Final = (20_000, 50, 100)
 
 log = structlog.get_logger("services")
 
@@ -104,6 +108,7 @@ def run_service(build: BuildApp, serving: Serving) -> None:
     """Run a service until a signal. Raises `CannotServe`, and ValueError if an address or a network is not valid."""
     serving.check()
     raise_descriptor_limit()
+    gc.set_threshold(*_GC_THRESHOLDS)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(build, serving))
 
@@ -148,6 +153,7 @@ async def _serve(build: BuildApp, serving: Serving) -> None:
     async with kvstore.connect(serving.endpoints) as store, clock_compared(store):
         app = build(store, serving.access_log, serving.limit)
         app[PROXIES] = Proxies(serving.trusted_proxies)
+        gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time
         try:
             async with contextlib.AsyncExitStack() as stack:
                 listen = partial(listening, serving=serving)
