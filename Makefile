@@ -5,6 +5,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
+# Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
+unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run check test test-slow lint docs sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
