@@ -16,7 +16,6 @@ import re
 import signal
 import subprocess
 import sys
-import tarfile
 import tempfile
 import time
 import tomllib
@@ -61,8 +60,9 @@ def fetch() -> Path:
         FOLDER.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=FOLDER) as path:
             _download(Path(path))
-            with tarfile.open(Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")) as files:
-                files.extractall(FOLDER, filter="data")
+            # In the Python of Debian 12, tarfile cannot keep the files inside the folder. tar does.
+            packed = Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")
+            subprocess.run(["tar", "--extract", "--no-same-owner", "--file", packed], cwd=FOLDER, check=True)
     # This unit runs everything twice: with functions, which are left out here, and with EVAL.
     scripting = source / "tests/unit/scripting.tcl"
     scripting.write_bytes(scripting.read_bytes().replace(b"foreach is_eval {0 1}", b"foreach is_eval {1}"))
