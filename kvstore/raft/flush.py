@@ -3,9 +3,9 @@
 After a restart, only the entries after the last flush are replayed. So after each flush the log can drop older entries.
 It keeps a tail of them for peers that are a little behind.
 
-A flush slows its node down. All nodes apply the same entries, so they would all flush at the same moment, and each write
-would wait for them. So the nodes take turns: the first flush of each node comes after a different share of the usual
-amount. Later flushes keep this distance.
+A flush slows its node down. All nodes apply the same entries, so they would all flush at the same moment, and each
+write would wait for them. So the nodes take turns: the first flush of each node comes after a different share of the
+usual amount. Later flushes keep this distance.
 """
 
 from __future__ import annotations
