@@ -134,7 +134,7 @@ class _Wait:
             self._is_woken = True
             return
         self._is_trying, self._is_woken = True, False
-        if not self._is_short:
+        if self._has_begun and not self._is_short:
             self._connection.renew()  # the client may have waited for hours
         again = [b"_WRITE_AGAIN" if self._writes else b"_READ_AGAIN"] if self._has_begun else []
         self._connection.run([*again, *self._args], self._tried, writes=self._writes)

@@ -82,6 +82,7 @@ class Connection(asyncio.Protocol):
         """When the client has to get the next reply, in the time of the loop."""
         self.has_run = False
         """True if a command has run that the client has sent together with the next one."""
+        self._is_refused = False  # the client has got `LOADING`, and will send again what is still in the queue
         self.is_closing = False
         self._plain: dict[bytes, bool] = {}  # empty until the client may use the store
         self._requests = Requests()
@@ -118,7 +119,7 @@ class Connection(asyncio.Protocol):
         self._queue.extend(self._requests.feed(data))
         self.used_at = self.gateway.now()
         if not self.is_busy:
-            self.has_run = False
+            self.has_run = self._is_refused = False
             self._advance()
         self._update_reading()
 
@@ -195,7 +196,7 @@ class Connection(asyncio.Protocol):
             except CommandError as wrong:
                 reply = error(wrong.text)
             except KvError as failure:
-                reply = error_reply(failure)
+                reply = self.told(error_reply(failure))
             except Exception:
                 _log.exception("a command failed because of a bug: %r", self.last_command)
                 reply = INTERNAL_ERROR
@@ -208,9 +209,13 @@ class Connection(asyncio.Protocol):
         """Return an error of the store as this client has to get it.
 
         After `LOADING`, clients send again everything that they sent together. They must not do that if a part of it
-        has run.
+        has run. If no part has run, the rest must not run either. So it gets no time, and the store refuses it.
         """
-        return failure.replace(LOADING, b"-ERR not run, unlike those before it:", 1) if self.has_run else failure
+        if self.has_run:
+            return failure.replace(LOADING, b"-ERR not run, unlike those before it:", 1)
+        if failure.startswith(LOADING):
+            self._is_refused, self.until = True, 0.0
+        return failure
 
     def renew(self) -> None:
         """Give the store its whole time again for the command that runs now."""
@@ -295,7 +300,8 @@ class Connection(asyncio.Protocol):
 
     def _begin(self) -> None:
         self.is_busy = True
-        self.renew()
+        if not self._is_refused:
+            self.renew()
 
     def _run_plain(self) -> None:
         """Run all plain commands at the front of the queue."""

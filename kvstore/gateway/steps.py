@@ -104,9 +104,13 @@ class Steps:
         self._task: asyncio.Task[None] | None = None
 
     def run(self, job: Job) -> None:
+        loop = asyncio.get_running_loop()
+        if job.until <= loop.time():  # otherwise the jobs that run together with it would have no time either
+            loop.call_soon(job.answered, loading("the store does not answer, and nothing was sent"), NO_REVISION)
+            return
         self._waiting.append(job)
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._work())
+            self._task = loop.create_task(self._work())
 
     def stop(self) -> None:
         """Run nothing more, and leave the jobs without an answer."""

@@ -80,11 +80,39 @@ async def test_a_pipeline_is_not_sent_again_after_a_part_has_run() -> None:
     with gateway.connected() as redis:
         running = asyncio.create_task(redis.run(*pipeline))
         await run_next(b"")
-        await run_next(b":1\r\n")
-        assert str((await running)[0]).startswith("LOADING ")
+        await until(lambda: running.done() or client.sent)
+        assert not client.sent, "the client sends the rest again, so it would run twice"
+        assert all(str(reply).startswith("LOADING ") for reply in await running)
         running = asyncio.create_task(redis.run(*pipeline))
         await run_next(b":1\r\n")
         await run_next(b"")
+        assert str((await running)[-1]).startswith("ERR not run")
+
+
+async def test_nothing_runs_that_was_sent_together_with_a_command_that_got_loading() -> None:
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    pipeline = "INCR a | PUBLISH c m | BLPOP l 0 | EVAL return 0 | MULTI | INCR b | EXEC"
+    with gateway.connected() as redis:
+        running = asyncio.create_task(redis.run(*[tuple(one.encode().split()) for one in pipeline.split("|")]))
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_exception(Unavailable("no leader"))
+        await until(lambda: running.done() or client.sent)
+        assert not client.sent
+        replies = await running
+        assert all(str(reply).startswith("LOADING ") for reply in (*replies[:4], replies[-1]))
+
+
+async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_has_run() -> None:
+    class WithoutRanges(SilentClient):
+        async def range(self, **options: object) -> None:
+            raise Unavailable("no leader")
+
+    client = WithoutRanges()
+    with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
+        running = asyncio.create_task(redis.run((b"INCR", b"n"), (b"DBSIZE",)))
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
         assert str((await running)[-1]).startswith("ERR not run")
 
 
