@@ -3,8 +3,9 @@
 Commands that only need the store are *plain*. All plain commands that have arrived run together, as one block. Other
 commands run one at a time: `handlers.py` has them. While a command waits for its reply, those after it wait as well.
 
-Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands wait, or while its client does not read the
-replies. If a client leaves `UNREAD_BYTES_MAX` unread, it is closed: it may have subscribed to more than it can read.
+Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands wait. While a client leaves
+`UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
+subscribed to more than it can read.
 """
 
 from __future__ import annotations
@@ -116,9 +117,10 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.is_closing:
             return
+        is_idle = not self.is_busy and not self._queue
         self._queue.extend(self._requests.feed(data))
         self.used_at = self.gateway.now()
-        if not self.is_busy:
+        if is_idle:
             self.has_run = self._is_refused = False
             self._advance()
         self._update_reading()
@@ -129,6 +131,8 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_paused = False
+        if self._queue and not self.is_busy:
+            self._advance()
         self._update_reading()
 
     # --- for handlers -------------------------------------------------------------------------------------------------
@@ -171,6 +175,8 @@ class Connection(asyncio.Protocol):
         elif not self.is_closing:
             self._send_replies()
             self._write(message)
+            if self._has_too_much_unread():
+                self.abort()
 
     def run(self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool) -> None:
         """Run one command on the store. `then` gets its reply, and the revision at which it was given. It returns the
@@ -281,12 +287,12 @@ class Connection(asyncio.Protocol):
     def _advance(self) -> None:
         """Run the commands that wait, until one of them has to wait for its reply."""
         queue = self._queue
-        while queue and not self.is_busy:
+        while queue and not self.is_busy and not (self._is_paused and self._has_too_much_unread()):
             if queue[0][0] in self._plain and self.transaction is None and not self.channels and not self.patterns:
                 self._run_plain()
             else:
                 self._run_one(queue.popleft())
-        is_over = bool(self._requests.error) and not self.is_busy
+        is_over = bool(self._requests.error) and not self.is_busy and not queue
         if is_over:
             self._out.append(error(self._requests.error))
         self._send_replies()
@@ -379,19 +385,18 @@ class Connection(asyncio.Protocol):
         return None
 
     def _write(self, data: bytes) -> None:
-        transport = self._transport
-        if transport is None:
-            return
-        transport.write(data)
-        if transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
-            self.is_closing = True
-            transport.abort()
+        if self._transport is not None:
+            self._transport.write(data)
+
+    def _has_too_much_unread(self) -> bool:
+        return self._transport is not None and self._transport.get_write_buffer_size() > UNREAD_BYTES_MAX
 
     def _update_reading(self) -> None:
         transport = self._transport
         if transport is None or self.is_closing:
             return
-        wanted = not self._is_paused and len(self._queue) < QUEUE_MAX
+        # Programs read no reply until they have sent the whole pipeline. So go on reading, except from a stranger.
+        wanted = (self.is_admitted or not self._is_paused) and len(self._queue) < QUEUE_MAX
         if wanted and not self._reads:
             transport.resume_reading()
         elif not wanted and self._reads:

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+from redis import Redis
 
 from kvstore.addresses import split_address
 from kvstore.system.descriptors import shares_of
@@ -74,3 +75,34 @@ async def test_idle_tls_handshakes_do_not_take_all_descriptors(pki: Pki) -> None
     finally:
         process.kill()
         await process.communicate()
+
+
+@pytest.mark.parametrize(("count", "key_bytes", "value_bytes"), [(20_000, 1000, 1000), (80, 1, 500_000)])
+async def test_a_client_may_send_a_large_pipeline_before_it_reads(
+    tmp_path: Path, count: int, key_bytes: int, value_bytes: int
+) -> None:
+    key, value = b"k" * key_bytes, b"v" * value_bytes
+
+    def send_and_read(port: int) -> list[object]:
+        with Redis.from_url(f"redis://127.0.0.1:{port}", socket_timeout=PATIENCE_S) as redis:
+            redis.set(key, value)
+            pipe = redis.pipeline(transaction=False)
+            for _ in range(count):
+                pipe.get(key)
+            return pipe.execute()
+
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
+        replies = await asyncio.to_thread(send_and_read, split_address(opened.address)[1])
+        assert replies.count(value) == count
+
+
+async def test_commands_wait_while_their_client_has_too_much_to_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.gateway.connection.UNREAD_BYTES_MAX", 1000)
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.set("a", "v" * 1_000_000)
+        reader, writer = await asyncio.open_connection(*split_address(opened.address), limit=2**25)
+        with closing(writer):
+            writer.write(b"MGET" + b" a" * 20 + b"\r\nSELECT 0\r\nSET b 1\r\nECHO end\r\nQUIT\r\n")
+            assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b"end\r\n+OK\r\n")
