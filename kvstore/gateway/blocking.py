@@ -148,6 +148,8 @@ class _Wait:
                 return self._over(self._end or self._null)
             if self._is_woken:
                 self.wake()
+            elif self._connection.has_sent_all:
+                self._connection.close()
             else:
                 self._waits.add(self, revision)
             return None

@@ -51,6 +51,8 @@ UNREAD_BYTES_MAX = 32 * 1024 * 1024
 # Commands and bytes of one block. So a long pipeline does not hold up the commands of others.
 _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
+# If a client closes later than this after its last bytes, it has given up waiting, and may send its commands again.
+_CLOSES_AT_ONCE_S = 0.1
 
 
 class Connection(asyncio.Protocol):
@@ -92,6 +94,8 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
         self._reads = True
+        self.has_sent_all = False
+        """True if the client has closed its half of the connection."""
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
@@ -124,6 +128,12 @@ class Connection(asyncio.Protocol):
             self.has_run = self._is_refused = False
             self._advance()
         self._update_reading()
+
+    def eof_received(self) -> bool:
+        """Return True to stay open for the commands that wait. Tools such as `nc` close their half after sending."""
+        is_at_once = self.gateway.now() - self.used_at < _CLOSES_AT_ONCE_S
+        self.has_sent_all = is_at_once and self.cancel_wait is None and (self.is_busy or bool(self._queue))
+        return self.has_sent_all
 
     def pause_writing(self) -> None:
         self._is_paused = True
@@ -296,7 +306,8 @@ class Connection(asyncio.Protocol):
         if is_over:
             self._out.append(error(self._requests.error))
         self._send_replies()
-        if is_over:
+        # A client that has closed its half may be gone. So it must not wait for a key, and take a job with it.
+        if is_over or (self.has_sent_all and (self.cancel_wait is not None or not (self.is_busy or queue))):
             self.close()
 
     def _send_replies(self) -> None:
@@ -393,7 +404,7 @@ class Connection(asyncio.Protocol):
 
     def _update_reading(self) -> None:
         transport = self._transport
-        if transport is None or self.is_closing:
+        if transport is None or self.is_closing or self.has_sent_all:
             return
         # Programs read no reply until they have sent the whole pipeline. So go on reading, except from a stranger.
         wanted = (self.is_admitted or not self._is_paused) and len(self._queue) < QUEUE_MAX

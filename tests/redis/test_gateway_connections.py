@@ -106,3 +106,16 @@ async def test_commands_wait_while_their_client_has_too_much_to_read(
         with closing(writer):
             writer.write(b"MGET" + b" a" * 20 + b"\r\nSELECT 0\r\nSET b 1\r\nECHO end\r\nQUIT\r\n")
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b"end\r\n+OK\r\n")
+
+
+async def test_a_client_that_closes_its_half_after_sending_is_served(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`nc -N` and `socat` do that."""
+    monkeypatch.setattr("kvstore.gateway.gateway.Gateway.now", staticmethod(lambda: 0.0))
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
+        reader, writer = await asyncio.open_connection(*split_address(opened.address))
+        with closing(writer):
+            writer.write(b"INCR n\r\n" * 600 + b"BLPOP l 0\r\n")
+            writer.write_eof()
+            assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":600\r\n")
