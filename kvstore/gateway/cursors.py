@@ -14,6 +14,7 @@ from kvstore.redis.scans import NAME
 
 # A name has some tens of bytes. Clients that have stopped in the middle leave their numbers here.
 _KEPT_MAX = 100_000
+_DIGITS_MAX = 20  # of a number with 64 bits. Python raises an error for some thousand digits
 COMMANDS = {b"SCAN": 1, b"HSCAN": 2, b"SSCAN": 2, b"ZSCAN": 2}
 """Which argument is the cursor."""
 
@@ -28,6 +29,8 @@ class Cursors:
         """Return what the store expects in the place of a client's cursor."""
         if not cursor.isdigit():
             return cursor if cursor[:1] != NAME else b"?"  # the store refuses it
+        if len(cursor) > _DIGITS_MAX:
+            return b"?"
         return self._names.get(int(cursor), b"0")
 
     def to_number(self, cursor: bytes) -> bytes:

@@ -7,12 +7,14 @@ import ssl
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
+from random import Random
 
 import pytest
 from redis import Redis
 
 from kvstore.addresses import split_address
 from kvstore.system.descriptors import shares_of
+from tests.fakes.gateway import OwnGateway
 from tests.fakes.pki import Pki
 from tests.idle_connections import idle_connections
 from tests.patience import PATIENCE_S
@@ -119,3 +121,12 @@ async def test_a_client_that_closes_its_half_after_sending_is_served(
             writer.write(b"INCR n\r\n" * 600 + b"BLPOP l 0\r\n")
             writer.write_eof()
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":600\r\n")
+
+
+async def test_a_long_cursor_does_not_keep_the_replies_of_other_clients(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store:
+        opened = OwnGateway(store, Random(1))
+        with opened.connected() as first, opened.connected() as other:
+            both = asyncio.gather(first.run((b"INCR", b"a"), (b"SCAN", b"1" * 5000)), other.run((b"INCR", b"b")))
+            replies, of_other = await asyncio.wait_for(both, PATIENCE_S)
+            assert (str(replies[1]), of_other) == ("ERR invalid cursor", [1])
