@@ -39,7 +39,7 @@ from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.keys import database_number
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import encode, error
-from kvstore.redis.run import find
+from kvstore.redis.run import find_public
 
 if TYPE_CHECKING:
     from kvstore.gateway.gateway import Gateway
@@ -389,7 +389,7 @@ class Connection(asyncio.Protocol):
     def _run_unusual(self, args: Command) -> bytes | None:
         """Run a command whose name was not written in the usual way, or that does not exist."""
         try:
-            command = find(args if args[0][:1] != b"_" else [b"", *args[1:]])
+            command = find_public(args)
         except CommandError as wrong:
             return error(wrong.text)
         self.run(args, lambda reply, _: reply, writes=command.writes)

@@ -21,7 +21,7 @@ from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import NO_LIST, error
-from kvstore.redis.run import find
+from kvstore.redis.run import find_public
 
 if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
@@ -47,7 +47,7 @@ class Transaction:
             elif name in HANDLERS and name not in COMMANDS:
                 raise CommandError("ERR Command not allowed inside a transaction")
             else:
-                find(args)
+                find_public(args)
         except CommandError as wrong:
             self.is_broken = True
             return error(wrong.text)

@@ -55,6 +55,11 @@ def find(args: Args, too_new: Container[bytes] = ()) -> Command:
     return found
 
 
+def find_public(args: Args) -> Command:
+    """Return the command like `find`, but refuse those that only the gateway sends. Their names begin with `_`."""
+    return find(args, (args[0].upper(),) if args[0][:1] == b"_" else ())
+
+
 def run_one(shared: Shared, args: Args) -> Reply:
     """Run a command on the selected database, and return its reply. An error of the command is a reply as well."""
     database = shared.selected

@@ -92,6 +92,7 @@ SUBSCRIBE a | PING | PING x | PING x y | GET a | UNSUBSCRIBE | PING | GET
 EXEC a | EXEC | WATCH a | EXEC | SET a 1 | MULTI | INCR a | EXEC | MULTI | EXEC a | EXEC | MULTI | GET | EXEC | DISCARD
 MULTI | SELECT x | UNWATCH | SELECT 99 | SELECT 1 | SET a 1 | EXEC | GET a
 WATCH a | SET a 2 | MULTI | SELECT 0 | EXEC | GET a
+MULTI | _SET_EVENTS KEA | _FLUSHALL | EXEC | _nope a
 SET a 1 | EXPIRE a -9223372036854776 | PEXPIREAT a -9223372036854775808 | GET a | BGSAVE x | BGSAVE SCHEDULE x
 EVAL "for i = 1, 99 do redis.call('SET', i, i) end" 0 | DBSIZE | FLUSHALL | DBSIZE
 EVAL "for i = 1, 99 do redis.call('SET', i, i) end" 0 | EVAL "local cursor, count = 0, 0 repeat local page = \
