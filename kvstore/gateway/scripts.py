@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from kvstore.client.client import Client
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.requests import Command
-from kvstore.gateway.steps import Job, keys_of
+from kvstore.gateway.steps import NO_SCRIPT, Job, keys_of
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import error
 
@@ -84,16 +84,14 @@ class Texts:
 async def with_texts(texts: Texts, steps: Sequence[Command]) -> list[Command]:
     """Return the commands with the text of each script, where there was only its SHA-1.
 
-    Raises `CommandError(NOSCRIPT)` or `KvError`.
+    If a script is unknown, its command stays as it is, and gets `NOSCRIPT` when it runs. Raises `KvError`.
     """
     found = []
     for args in steps:
         name = _BY_SHA.get(args[0].upper())
         if name is not None:
             text = await texts.find(args[1])
-            if text is None:
-                raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-            found.append([name, text, *args[2:]])
+            found.append(args if text is None else [name, text, *args[2:]])
         else:
             if args[0].upper() in RUN_SCRIPTS:
                 texts.remember(args[1])
@@ -121,7 +119,10 @@ def run_script(connection: Connection, args: Command) -> bytes | None:
     else:
 
         async def find() -> bytes | None:
-            run(await with_texts(texts, [args]))
+            steps = await with_texts(texts, [args])
+            if steps == [args]:
+                raise CommandError(NO_SCRIPT)
+            run(steps)
             return None
 
         connection.work(find())

@@ -44,6 +44,7 @@ _TOGETHER_MAX = 64
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.001, 0.1
 _EVAL = {b"EVAL": False, b"EVAL_RO": True}
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
+NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 
 _log = logging.getLogger("kvstore")
 
@@ -252,6 +253,8 @@ class Steps:
                 if step[0].upper() in CALL_FUNCTIONS:
                     reply = self._call_function(libraries, step, call)
                     shared.selected = selected_before
+                elif step[0].upper() in (b"EVALSHA", b"EVALSHA_RO"):
+                    reply = CommandError(NO_SCRIPT)
                 elif is_read_only is None:
                     reply = call(step)
                 else:
