@@ -209,7 +209,7 @@ def run_blocking(connection: Connection, args: Command) -> bytes | None:
     timeout_s = waits(args)
     if timeout_s is None:
         connection.run(args, lambda reply, _: reply, writes=find(args).writes)
-    elif args[0].upper() == b"XREAD" and b"$" in args:
+    elif args[0].upper() == b"XREAD" and b"$" in _ids(args):
         _Since(connection, args, timeout_s).look()
     else:
         _Wait(connection, args, timeout_s).wake()
@@ -227,12 +227,12 @@ class _Since:
 
     def look(self) -> None:
         args = self._args
-        if b"$" not in args:
+        if b"$" not in _ids(args):
             _Wait(self._connection, args, self._timeout_s, has_begun=True).wake()
             return
-        place = args.index(b"$")
-        first = [argument.upper() for argument in args].index(b"STREAMS") + 1
-        key = args[place - (len(args) - first) // 2]
+        count = len(_ids(args))
+        place = args.index(b"$", len(args) - count)
+        key = args[place - count]
 
         def found(reply: bytes, revision: int) -> bytes | None:
             if revision == NO_REVISION or reply.startswith(b"-WRONGTYPE"):
@@ -242,6 +242,11 @@ class _Since:
             return None
 
         self._connection.run([b"XINFO", b"STREAM", key], found, writes=False)
+
+
+def _ids(args: Command) -> Command:
+    """Return the ids of an XREAD: one for each key, at its end."""
+    return args[len(args) - len(awaited(args)) :]
 
 
 def _last_id(reply: bytes) -> bytes:
