@@ -39,10 +39,11 @@ DIFFERS: Final = {
     "BITFIELD SETBIT": f"A string has at most {8 * STRING_BYTES_MAX:,} bits. Each change writes the whole string to "
     "the disks, so divide a large bitmap among several keys",
     "CLIENT": "It knows the clients of this gateway",
-    "COMMAND": "DOCS returns nothing",
+    "COMMAND": "DOCS returns nothing. LIST ignores FILTERBY. GETKEYS does not know scripts, functions and WATCH",
     "CONFIG": "Only `notify-keyspace-events` can be changed. Other settings are fixed, or have no effect",
     "DBSIZE": "An expired key counts until it is deleted, a second or two later",
-    "EVAL EVALSHA EVAL_RO EVALSHA_RO": "A script may take 4 seconds and 64 MiB. If it lists keys, it may miss those "
+    "EVAL EVALSHA EVAL_RO EVALSHA_RO": "A script may take 4 seconds and 64 MiB. Its commands that write have the "
+    "limits of a transaction. It cannot call COMMAND, INFO, LASTSAVE or PUBSUB. If it lists keys, it may miss those "
     "that are made at the same moment",
     "FCALL FCALL_RO FUNCTION": "See [Functions](#functions)",
     "FLUSHALL FLUSHDB": "A large database is deleted in several steps, not at one moment",
@@ -57,11 +58,12 @@ DIFFERS: Final = {
     "INFO": "It has only the fields that programs look at",
     "LASTSAVE": "It returns the present time",
     "MEMORY": "USAGE returns about how much a node needs on its disk",
-    "MULTI": "CONFIG, FUNCTION, SCRIPT, SUBSCRIBE and its like cannot be part of a transaction",
+    "MULTI": "AUTH, CONFIG, FUNCTION, HELLO, SCRIPT, SUBSCRIBE and its like cannot be part of a transaction",
     "OBJECT": "ENCODING names the form that Redis would choose for the size of the key. IDLETIME is always 0",
     "PFADD PFCOUNT PFMERGE": "The counts are the same, and Redis can read the values. From about 100 elements on, a "
     "value has 12 KiB",
-    "PUBLISH": "It returns the number of subscribers at this gateway. The message reaches those of all gateways",
+    "PUBLISH": "It returns the number of subscribers at this gateway, but 0 in a transaction or script. The message "
+    "reaches those of all gateways",
     "PUBSUB": "It knows the subscribers of this gateway",
     "RANDOMKEY": "It chooses one of the first 1,000 keys",
     "ROLE": "A gateway is always a master without replicas",
