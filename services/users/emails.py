@@ -76,4 +76,7 @@ def _validated(email: str) -> ValidatedEmail:
     """Parse the address, without asking a name server. Domains in `.test` are allowed, for trying the shop out."""
     # Japanese keyboards type ＠ and full-width letters.
     text = unicodedata.normalize("NFKC", email.strip())
+    # Mail libraries decode `=?utf-8?q?ada?=` to `ada` (RFC 2047). So the mail would reach another mailbox.
+    if "=?" in text:
+        raise EmailNotValidError("An email address cannot contain =?.")
     return validate_email(text, check_deliverability=False, strict=True, test_environment=True)

@@ -30,6 +30,7 @@ from tests.services.shop import PASSWORD, Shop, problem
     "email",
     [
         "x<victim@example.com>",
+        "=?utf-8?q?victim?=@example.com",  # Python's `email` package turns this into victim@example.com
         "Ada <ada@example.com>",
         "ada(the first)@example.com",
         '"ada"@example.com',
