@@ -29,6 +29,8 @@ COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("e
 _OPTIONAL: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 _Optional = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL)]
 _POSTAL_CODE: Final = re.compile(r"[A-Za-z0-9 -]*")
+# Copied texts have dashes for a hyphen. Japanese keyboards type a minus, or the mark of a long vowel.
+_HYPHENS: Final = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2014\u2015\u2212\u30fc", "-"))
 
 
 class PostalAddress(Struct, frozen=True):
@@ -96,7 +98,7 @@ def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
 
 def _postal_code(text: str, pointer: str) -> str:
     # People also type full-width digits, and 〒 before a Japanese code.
-    code = unicodedata.normalize("NFKC", text).replace("〒", "").strip()
+    code = unicodedata.normalize("NFKC", text).replace("〒", "").translate(_HYPHENS).strip()
     code = "".join(str(unicodedata.decimal(sign, sign)) for sign in code)
     if not _POSTAL_CODE.fullmatch(code):
         raise field_problem(pointer, "invalid_postal_code", "A postal code has letters, digits, spaces and hyphens")

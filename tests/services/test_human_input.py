@@ -168,6 +168,11 @@ def test_an_address_needs_no_postcode_and_no_house_number() -> None:
     assert checked_address(japanese).postal_code == "100-0001"
 
 
+@pytest.mark.parametrize("dash", "\u2010\u2011\u2013\u2212\u30fc\uff70")
+def test_a_postal_code_may_have_any_dash(dash: str) -> None:
+    assert checked_address(address(country="JP", postal_code=f"100{dash}0001")).postal_code == "100-0001"
+
+
 # --- currencies -------------------------------------------------------------------------------------------------------
 
 
