@@ -28,7 +28,7 @@ from services.catalogue.records import PRODUCTS, Product, decode_product, produc
 from services.catalogue.words import WORD_CHARS_MAX, words_of, words_of_name
 from services.store.records import encode
 
-INDEX_VERSION: Final = 2
+INDEX_VERSION: Final = 3
 
 # A SKU has at most 32 words. A Chinese name of 200 characters has 200 words. A change may add 256 entries and delete
 # 256 others. Together with the record that is well within the 1,024 operations of a transaction.
@@ -41,9 +41,9 @@ WORDS: Final = b"product-word/"
 SKUS: Final = b"sku/"
 
 
-def product_words(product: Product) -> tuple[str, ...]:
+def product_words(product: Product, index_version: int = INDEX_VERSION) -> tuple[str, ...]:
     """Return the words by which a product is found."""
-    return tuple(dict.fromkeys((*words_of(product.sku), *words_of_name(product.name))))[:WORDS_MAX]
+    return tuple(dict.fromkeys((*words_of(product.sku), *words_of_name(product.name, index_version))))[:WORDS_MAX]
 
 
 def category_of(category: str) -> bytes:
@@ -70,7 +70,9 @@ def spellings_of(sku: str) -> bytes:
 def index_keys(product: Product) -> frozenset[bytes]:
     """Return the keys of the product's index entries, by the rules of the version that its record names."""
     sku = product.sku.encode()
-    words = _words_of_version_1(product) if product.index_version == 1 else product_words(product)
+    words = (
+        _words_of_version_1(product) if product.index_version == 1 else product_words(product, product.index_version)
+    )
     keys = {b"%b%b/%b" % (WORDS, word.encode(), sku) for word in words}
     if product.index_version > 1:
         keys.add(spellings_of(product.sku) + sku)

@@ -34,11 +34,29 @@ _HYPHENS: Final = "·‐‑-"  # and the dot of Catalan: "col·lecció"
 _SIGNS_WITHIN: Final = re.compile(f"[{_APOSTROPHES}{_HYPHENS}]")
 _ASCII_RUN: Final = re.compile(r"[a-z0-9]+")
 _JOINED: Final = str.maketrans("", "", _APOSTROPHES)
+_TWO_LETTERS: Final = {
+    "ä": "ae",
+    "ö": "oe",
+    "ü": "ue",
+    "ø": "oe",
+    "å": "aa",
+    "Ä": "ae",
+    "Ö": "oe",
+    "Ü": "ue",
+    "Ø": "oe",
+}
 # Other ways to type a name: "L'Oréal" as `oreal`, "T-Shirt" as `tshirt`, "Müsli" as `muesli`.
 _OTHER_SPELLINGS: Final = (
     str.maketrans(dict.fromkeys(_APOSTROPHES, " ")),
     str.maketrans("", "", _APOSTROPHES + _HYPHENS),
-    str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa", "Ä": "ae", "Ö": "oe", "Ü": "ue", "Ø": "oe"}),
+    str.maketrans(_TWO_LETTERS),
+)
+# Since version 3 of the index: "Wi–Fi" as `wifi`, "Ål" as `aal`, "Kaffee™Gold" as `gold`, and Indian words without the
+# dot below a letter (nukta).
+_LATER_SPELLINGS: Final = (
+    str.maketrans("", "", _APOSTROPHES + _HYPHENS + "‒–—−"),
+    str.maketrans(_TWO_LETTERS | {"Å": "aa"}),
+    str.maketrans("™℠", "  ", "\u093c\u09bc\u0a3c\u0abc\u0b3c\u0cbc"),
 )
 # Arabic and Persian keyboards have two forms of some letters. The last sign only makes an Arabic word look longer.
 _ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
@@ -56,12 +74,13 @@ def words_of(text: str) -> tuple[str, ...]:
 
 
 @lru_cache(4096)  # one page of a search may read 512 names, and some names take 50 microseconds
-def words_of_name(name: str) -> tuple[str, ...]:
-    """Return the words by which a product with this name is found."""
+def words_of_name(name: str, index_version: int) -> tuple[str, ...]:
+    """Return the words by which a product with this name is found, by the rules of a version of the index."""
     if name.isascii() and not _SIGNS_WITHIN.search(name):
         return _distinct(_runs(name))
     plain = unicodedata.normalize("NFC", name)
-    spellings = dict.fromkeys((plain.translate(_JOINED), *(plain.translate(table) for table in _OTHER_SPELLINGS)))
+    tables = (_JOINED, *_OTHER_SPELLINGS, *(_LATER_SPELLINGS if index_version >= 3 else ()))
+    spellings = dict.fromkeys(plain.translate(table) for table in tables)
     runs = [_runs(spelling) for spelling in spellings]
     runs += [_without_blanks(each) for each in runs]
     return _distinct(word for each in runs for run in each for word in _suffixes(run))

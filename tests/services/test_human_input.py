@@ -204,7 +204,7 @@ NAMES = (
     "Łóżko dębowe", "Smørrebrød", "Levi's 501", "L'Oréal", "T-Shirt", "Müsli", "IŞIK lamba", "Straße", "Đồng hồ",
     "蓝色杯子", "無線イヤホン", "カップ", "무선이어폰", "เสื้อยืดสีขาว", "हिन्दी किताब", "كِتَاب أزرق", "می‌خواهم",
     "Ёлка большая", "ΟΔΟΣ", "ספר כחול", "ＷＩＤＥ screen", "가죽 지갑 세트", "アップル・ウォッチ", "Nokia 手机壳",
-    "ג׳ינס", "Col·lecció",
+    "ג׳ינס", "Col·lecció", "Ål", "कॉफ़ी", "Wi–Fi", "Kaffee™Gold",
 )  # fmt: skip
 
 
@@ -250,6 +250,11 @@ NAMES = (
         ("ג'ינס", "ג׳ינס"),
         ("colleccio", "Col·lecció"),
         ("col·lecció", "Col·lecció"),
+        ("aal", "Ål"),
+        ("कॉफी", "कॉफ़ी"),
+        ("कॉफ़ी", "कॉफ़ी"),
+        ("wifi", "Wi–Fi"),
+        ("gold", "Kaffee™Gold"),
     ],
 )
 async def test_a_search_finds_names_as_people_type_them(store: kvstore.Client, typed: str, name: str) -> None:
@@ -281,6 +286,15 @@ async def test_an_index_of_the_previous_version_is_rebuilt(store: kvstore.Client
     ]
     assert await check_indexes(store) == 16
     assert await reindex(store) == 0
+
+
+async def test_an_index_of_version_2_gets_the_spellings_that_came_later(store: kvstore.Client) -> None:
+    old = Product("p", "Wi–Fi", 1, "EUR", 1, created_ms=1, index_version=2)
+    await store.put(product_key("p"), encode(old))
+    for key in (b"sku/p/p", *(b"%b%b/p" % (WORDS, word) for word in (b"p", b"wi", b"fi"))):
+        await store.put(key, b"")
+    assert await reindex(store) == 1
+    assert len((await ProductSearch(store).page(ProductsQuery(q="wifi"), is_staff=False)).data) == 1
 
 
 async def test_the_service_rebuilds_an_old_index_when_it_starts(store: kvstore.Client) -> None:
