@@ -179,6 +179,7 @@ def _give_back(connection: Connection, command: Command) -> None:
             asyncio.get_running_loop().call_later(_GIVE_BACK_EVERY_S, _give_back, connection, command)
 
     if command:
+        connection.has_run = False  # otherwise `LOADING` would become another error
         connection.renew()
         connection.run(command, done, writes=True)
 

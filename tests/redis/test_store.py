@@ -116,6 +116,21 @@ async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_h
         assert str((await running)[-1]).startswith("ERR not run")
 
 
+async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_again() -> None:
+    client = SilentClient()
+    with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as gone:
+        running = asyncio.create_task(gone.run((b"INCR", b"n"), (b"BLPOP", b"jobs", b"0")))
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
+        await until(lambda: client.sent)
+    running.cancel()
+    client.sent.pop()[2].set_result(CommandsResult(2, (b"*2\r\n$4\r\njobs\r\n$1\r\nj\r\n",)))
+    await until(lambda: client.sent)
+    client.sent.pop()[2].set_exception(Unavailable("no leader"))
+    await until(lambda: client.sent)
+    assert list(client.sent[0][0].blocks[0].commands[0]) == [b"LPUSH", b"jobs", b"j"]
+
+
 async def test_an_older_cluster_gets_no_transaction_of_which_it_would_run_only_a_part() -> None:
     client = SilentClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
