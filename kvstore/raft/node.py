@@ -52,8 +52,7 @@ from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
 
-# After this long, applying pauses, so that the node can acknowledge new entries and send heartbeats. After a restart or
-# a snapshot, there may be many entries to apply.
+# After this long, applying pauses for heartbeats and acknowledgements. A node that catches up has much to apply.
 APPLY_SLICE_S = 0.01
 
 Done = Callable[[KvError | None], None]
@@ -128,7 +127,7 @@ class RaftNode:
             raise
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times)
         self._flush = StateFlush(
-            env, config, self._wal, lambda index: self._replicas.lowest_needed(index), self._fail_storage
+            env, config, self._wal, lambda at: self._replicas.lowest_needed(at), self._fail_storage
         )
         self._roster = Roster(own_identity(config, self._wal.node_id), config.members)
         self._transport = Transport(env, self._roster.own, config.listen_address, self, self._log)

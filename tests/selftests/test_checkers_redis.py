@@ -25,6 +25,7 @@ from tests.simulation.faults.mutants import MUTANTS
 from tests.stores import embedded_store
 from tests.workloads import redis_workloads
 from tests.workloads.drive import drive
+from tests.workloads.redis_calls import Unexpected
 
 ROOT = b"redis/"
 
@@ -233,6 +234,6 @@ async def test_a_fault_is_found(tmp_path: Path, name: str) -> None:
         for seed in range(RUNS_MAX):
             try:
                 await run_workloads(tmp_path, seed)
-            except Inconsistent:
+            except (Inconsistent, Unexpected):  # a script that meets damaged records fails at once
                 return
     pytest.fail(f"{RUNS_MAX} runs did not show it")

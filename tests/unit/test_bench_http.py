@@ -27,6 +27,7 @@ from bench.wrk import Wrk
 from services.users.records import User
 from services.web.signing_keys import ALGORITHM, SigningKey, SigningKeys
 from services.web.tokens import AUDIENCE, ISSUER, Role, Tokens
+from tests.patience import PATIENCE_S, until
 
 KEY = SigningKey("k1", ALGORITHM, b"0123456789abcdef0123456789abcdef", 0)
 SCRIPT = Path(http.__file__).with_name("http.lua")
@@ -79,6 +80,9 @@ def test_options() -> None:
 # --- wrk and its script -----------------------------------------------------------------------------------------------
 
 
+REQUESTS_MIN = 50  # a test gives a wrong answer to one request in twenty
+
+
 def everyone() -> People:
     made = [User(number, f"c{number}@example.com", "Ada", 36, Role.CUSTOMER, "", 0) for number in (7, 8, 9)]
     return People(KEY, tuple(Customer(user, f"token-{user.id}") for user in made), "staff", b"session")
@@ -90,6 +94,7 @@ class Seen:
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, str, str]] = []
         self.answer: Callable[[], web.Response] = lambda: web.Response(status=201)
+        self.connections: Callable[[], list[object]] = list
 
     async def handle(self, request: web.Request) -> web.Response:
         key, body = request.headers.get("Idempotency-Key", ""), await request.text()
@@ -102,6 +107,7 @@ async def seen() -> AsyncIterator[tuple[Seen, str]]:
     one, app = Seen(), web.Application()
     app.router.add_route("*", "/{anything:.*}", one.handle)
     async with TestServer(app) as server:
+        one.connections = lambda: server.runner.server.connections
         yield one, str(server.make_url("")).rstrip("/")
 
 
@@ -112,7 +118,17 @@ def load(tmp_path: Path, seen: tuple[Seen, str]) -> Callable[..., Awaitable[obje
     async def run(*arguments: str) -> object:
         first, *others = arguments
         given = [first, str(tmp_path / "customers"), *others]
-        return await asyncio.to_thread(Wrk("wrk").load, "them", seen[1], SCRIPT, given, 2, 1.0)
+        # wrk cannot stop after a number of requests. So if the machine was too slow, give it more time.
+        for seconds in (1.0, 4.0, 16.0, PATIENCE_S):
+            await until(lambda: not seen[0].connections())
+            seen[0].requests.clear()
+            loading = asyncio.to_thread(Wrk("wrk").load, "them", seen[1], SCRIPT, given, 2, seconds)
+            (result,) = await asyncio.gather(loading, return_exceptions=True)
+            if len(seen[0].requests) >= REQUESTS_MIN:
+                break
+        if isinstance(result, BaseException):
+            raise result
+        return result
 
     return run
 

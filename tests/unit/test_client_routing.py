@@ -173,7 +173,8 @@ async def test_nodes_that_refer_a_client_to_each_other_cost_few_attempts(cluster
     second.always = fail("not_leader", first.address)
     async with kvstore.connect(cluster.endpoints) as kv:
         call = asyncio.ensure_future(kv.put(b"a", b"1", timeout=PATIENCE_S))
-        await until(lambda: first.writes and second.writes)
+        # The second node may get no attempt: it depends on whether the first one's status comes before its connection.
+        await until(lambda: len(first.writes) + len(second.writes) >= 2)
         await asyncio.wait([call], timeout=1.0)
         assert sum(len(node.writes) for node in cluster.nodes) < 40
         cluster.elect(third)
