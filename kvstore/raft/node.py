@@ -126,9 +126,7 @@ class RaftNode:
             self.machine.close()
             raise
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times)
-        self._flush = StateFlush(
-            env, config, self._wal, lambda at: self._replicas.lowest_needed(at), self._fail_storage
-        )
+        self._flush = StateFlush(env, config, self._wal, lambda n: self._replicas.lowest_needed(n), self._fail_storage)
         self._roster = Roster(own_identity(config, self._wal.node_id), config.members)
         self._transport = Transport(env, self._roster.own, config.listen_address, self, self._log)
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
