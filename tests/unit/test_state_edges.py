@@ -219,6 +219,7 @@ def test_a_key_with_some_redis_keys_is_known_and_so_are_its_raw_writes() -> None
         assert Rights(AccessKey("app", 2, (), prefixes, False)).has_some_redis_keys is has_some
     assert all(map(could_forge, (Put(redis, b""), txn(Add(redis, 1)), Txn((), (), (Put(redis, b""),)))))
     assert not any(map(could_forge, (Put(b"0", b""), Put(REDIS_ROOT + b"x", b""), txn(Delete(redis)))))
+    assert [could_forge(model.RunCommands(root, ())) for root in (redis, REDIS_ROOT)] == [True, False]
 
 
 def test_two_additions_are_combined_up_to_the_edges_of_their_bounds() -> None:

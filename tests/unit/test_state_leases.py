@@ -121,6 +121,15 @@ def test_the_number_of_records_under_a_lease_is_bounded(node: StateNode, monkeyp
         assert (code_of(in_a_txn), in_a_txn.operation) == ("lease_full", (1,))
 
 
+def test_a_lease_that_is_granted_again_in_the_same_entry_has_no_more_room(
+    node: StateNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(model, "LEASE_KEYS_MAX", 1)
+    node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
+    answers = node.apply(RevokeLease(1), GrantLease(TTL_MS, 1), Put(b"b", b"1", 1), Put(b"c", b"1", 1))
+    assert [code_of(answer) for answer in answers] == ["", "", "", "lease_full"]
+
+
 def test_the_records_of_a_full_lease_can_be_replaced(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 2)
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), Put(b"a", b"1", 1), Put(b"b", b"1", 1), Put(b"o", b"", 2))
