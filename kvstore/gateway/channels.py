@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 _RETRY_S = 0.1
+# After the store has confirmed the right to read messages, a client's further subscriptions need no question for this
+# time. So those that it has sent together begin at the same moment.
+_MAY_SUBSCRIBE_S = 1.0
 
 
 class Channels:
@@ -38,6 +41,8 @@ class Channels:
         self.channels: dict[bytes, dict[Connection, None]] = {}
         self.patterns: dict[bytes, dict[Connection, None]] = {}
         self._task: asyncio.Task[None] | None = None
+        self.subscribing: set[asyncio.Future[None]] = set()
+        """One future for each SUBSCRIBE that waits for the store. Its client may have sent further ones."""
 
     @property
     def is_starting(self) -> bool:
@@ -109,7 +114,7 @@ def _count(connection: Connection) -> int:
 
 @handler("SUBSCRIBE", -2)
 @handler("PSUBSCRIBE", -2)
-def subscribe(connection: Connection, args: Command) -> None:
+def subscribe(connection: Connection, args: Command) -> bytes | None:
     """Subscribes at once: a program may publish from another connection before it has read this reply."""
     channels, verb = connection.gateway.channels, args[0].lower()
     is_pattern = verb == b"psubscribe"
@@ -118,8 +123,13 @@ def subscribe(connection: Connection, args: Command) -> None:
     for name in args[1:]:
         channels.subscribe(connection, name, is_pattern=is_pattern)
         replies.append(_message(connection, [verb, name, _count(connection)]))
+    if connection.gateway.now() < connection.may_subscribe_until and not channels.is_starting:
+        connection.push(b"".join(replies))
+        return b""
     later: list[bytes] = []
     connection.later = later
+    ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    channels.subscribing.add(ended)
 
     async def run() -> bytes:
         try:
@@ -131,10 +141,14 @@ def subscribe(connection: Connection, args: Command) -> None:
             raise
         finally:
             connection.later = None
+            channels.subscribing.remove(ended)
+            ended.set_result(None)
+        connection.may_subscribe_until = connection.gateway.now() + _MAY_SUBSCRIBE_S
         connection.push(b"".join(replies + later))  # a client also gets them after CLIENT REPLY OFF
         return b""
 
     connection.work(run())
+    return None
 
 
 @handler("UNSUBSCRIBE", -1)
@@ -154,15 +168,19 @@ def unsubscribe(connection: Connection, args: Command) -> bytes:
 @handler("PUBLISH", 3)
 def publish(connection: Connection, args: Command) -> None:
     """Returns how many clients of this gateway get the message, as each node of a Redis cluster does."""
+    channels = connection.gateway.channels
 
     def sent(reply: bytes, _revision: int) -> bytes:
-        return b":%d\r\n" % connection.gateway.channels.receivers(args[1]) if reply[:1] == b":" else reply
+        return b":%d\r\n" % channels.receivers(args[1]) if reply[:1] == b":" else reply
 
     async def run() -> None:
-        await connection.gateway.channels.listen()
+        if channels.subscribing:
+            await asyncio.wait(channels.subscribing)
+        if channels.is_starting:
+            await channels.listen()
         connection.run(args, sent, writes=True)
 
-    if connection.gateway.channels.is_starting:
+    if channels.subscribing or channels.is_starting:
         connection.work(run())
     else:
         connection.run(args, sent, writes=True)

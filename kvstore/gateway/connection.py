@@ -71,6 +71,7 @@ class Connection(asyncio.Protocol):
         self.watched: dict[tuple[int, bytes], WatchedKey] = {}
         self.channels: set[bytes] = set()
         self.patterns: set[bytes] = set()
+        self.may_subscribe_until = 0.0
         self.later: list[bytes] | None = None
         """Messages that the client gets after the next reply. None: it gets them at once."""
         self.cancel_wait: Callable[[str], object] | None = None
@@ -160,6 +161,7 @@ class Connection(asyncio.Protocol):
         """Let the client use the store, with the rights of `user`."""
         self._store = store
         self.user = user
+        self.may_subscribe_until = 0.0
         self._plain = self.gateway.plain
 
     def answer(self, reply: bytes) -> None:

@@ -61,6 +61,11 @@ class RedisClient(asyncio.Transport):
         self._connection.data_received(b"".join(map(_encode, commands)))
         return [await reply for reply in replies]
 
+    async def pushed(self) -> Any:
+        """Return the next message that is not a reply."""
+        self._waiting.append(message := asyncio.get_running_loop().create_future())
+        return await message
+
     # --- asyncio.Transport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:

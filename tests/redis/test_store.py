@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 from kvstore.client.client import Client
 from kvstore.errors import Unavailable
@@ -13,6 +15,7 @@ from kvstore.gateway.store import NO_REVISION, UNDER_WAY_MAX, Store
 from kvstore.model import Block, CommandsResult, RunCommands
 from tests.fakes.gateway import OwnGateway
 from tests.patience import until
+from tests.stores import embedded_store
 
 
 class SilentClient:
@@ -129,6 +132,31 @@ async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_a
     client.sent.pop()[2].set_exception(Unavailable("no leader"))
     await until(lambda: client.sent)
     assert list(client.sent[0][0].blocks[0].commands[0]) == [b"LPUSH", b"jobs", b"j"]
+
+
+async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_it(tmp_path: Path) -> None:
+    """Libraries do not wait for the reply to SUBSCRIBE. While the leader changes, a read may be slower than a write."""
+    async with embedded_store(tmp_path / "store") as store:
+        gateway, read, may_read = OwnGateway(store, Random(1)), store.range, asyncio.Event()
+
+        async def slow_read(key: bytes) -> object:
+            await may_read.wait()
+            return await read(key)
+
+        with gateway.connected() as other, gateway.connected() as subscriber, gateway.connected() as publisher:
+            await other.run((b"SUBSCRIBE", b"other"))
+            with mock.patch.object(store, "range", slow_read):
+                subscribing = asyncio.create_task(
+                    subscriber.run(*[(b"SUBSCRIBE", name) for name in (b"a", b"b", b"c")])
+                )
+                publishing = asyncio.create_task(publisher.run((b"PUBLISH", b"c", b"hello")))
+                for _ in range(3):  # enough for a message that does not wait
+                    await store.put(b"later", b"")
+                message = asyncio.create_task(subscriber.pushed())
+                may_read.set()
+                assert await publishing == [1]
+                await subscribing
+                assert await message == [b"message", b"c", b"hello"]
 
 
 async def test_an_older_cluster_gets_no_transaction_of_which_it_would_run_only_a_part() -> None:
