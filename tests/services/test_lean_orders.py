@@ -72,3 +72,21 @@ async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
     print(f"{len(written)} records, {size_bytes} bytes")
     assert len(written) == 8
     assert size_bytes < 1300
+
+
+async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
+    """docs/performance.md has this figure. Records under a lease are left out, because they end after a day."""
+
+    async def size_after_an_order() -> int:
+        order = await paid.placed({"cup": 2})
+        await paid.paid(order)
+        await paid.becomes(order, payment_status="paid")
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"})
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
+        await paid.becomes(order, state="completed")
+        return sum([len(one.key) + len(one.value) async for one in paid.shop.store.scan(b"", b"") if not one.lease])
+
+    before = await size_after_an_order()
+    size_bytes = await size_after_an_order() - before
+    print(f"a completed order keeps {size_bytes} bytes")
+    assert size_bytes < 6000
