@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 _RETRY_S = 0.1
-# After the store has confirmed the right to read messages, a client's further subscriptions need no question for this
-# time. So those that it has sent together begin at the same moment.
+# If the store has confirmed that a client may read messages, the gateway does not ask again for this time. So
+# subscriptions that the client has sent together begin at the same moment.
 _MAY_SUBSCRIBE_S = 1.0
 
 

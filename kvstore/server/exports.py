@@ -22,7 +22,7 @@ from kvstore.system.env import Environment
 EXPORTS_MAX = 4
 # Longer than a client needs to write a page to its disk, and to connect again.
 IDLE_S = 30.0
-# The size of a page, unless the client chooses one. The node needs about 3 ms for it, and does nothing else meanwhile.
+# The size of a page, unless the client chooses one. For the few milliseconds of a page, the node does nothing else.
 PAGE_RECORDS = 1_000
 
 

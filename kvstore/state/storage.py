@@ -115,7 +115,7 @@ def _options(open_files_max: int) -> Options:
     options.set_max_write_buffer_number(_WRITE_BUFFERS)
     options.set_allow_concurrent_memtable_write(False)  # there is one writer, so it need not pay for locks
     # A key that is read before it is written is seldom in the memtable, and a search there costs as much as a read from
-    # a file. With this filter, a million reads took two thirds of the time.
+    # a file. With a filter (measured at 10 MiB), a million reads took two thirds of the time.
     options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
     options.set_memtable_whole_key_filtering(True)
     # Most transactions create a key. The filter tells without the disk that a key is not there.
