@@ -82,6 +82,8 @@ PROBLEMS: dict[str, Kind] = {
     "payment_in_progress": Kind(409, "Another payment of this order is in progress"),
     "too_many_payments": Kind(409, "The order has too many payment attempts"),
     "too_many_refunds": Kind(409, "The order has too many refunds"),
+    "too_many_notes": Kind(409, "The order has too many notes"),
+    "customer_erased": Kind(409, "The account of the order's customer is erased"),
     "amount_too_large": Kind(422, "The amount is too large"),
     "not_paid": Kind(409, "The order is not paid"),
     "no_delivery_address": Kind(409, "The order has no delivery address"),

@@ -26,13 +26,14 @@ from services.catalogue.indexes import reindex
 from services.catalogue.limits import Limits
 from services.catalogue.search import ProductSearch
 from services.orders.api_fulfilment import FulfilmentEndpoints
+from services.orders.api_notes import NoteEndpoints
 from services.orders.api_orders import OrderEndpoints
 from services.orders.api_payments import PaymentEndpoints, WebhookEndpoints
-from services.orders.clear_records import encrypt_clear_records
+from services.orders.clear_records import OF_ORDERS, encrypt_clear_records
 from services.orders.event_stream import EventFeed
+from services.orders.notes import OrderNotes
 from services.orders.order_store import OrderStore
 from services.orders.placement import OrderPlacement
-from services.orders.records import ADDRESSES
 from services.payments.loading import OpenProvider, open_sandbox
 from services.store.commands import Commands
 from services.web.app import new_app
@@ -85,10 +86,11 @@ def create_app(
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     webhooks = WebhookEndpoints(store, settings.provider)
     api.add(webhooks, tag="Webhooks")
+    api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(WorkEndpoints(store), tag="Work of staff")
     app = new_app(store, api, access_log)
     app.cleanup_ctx.append(partial(keys_checked, store))
-    app.cleanup_ctx.append(beside(partial(encrypt_clear_records, store, (ADDRESSES,))))
+    app.cleanup_ctx.append(beside(partial(encrypt_clear_records, store, OF_ORDERS)))
     app.cleanup_ctx.append(webhooks.running)
     app.cleanup_ctx.append(partial(_reindexing, store))
     return app

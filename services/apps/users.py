@@ -15,8 +15,7 @@ from aiohttp import web
 
 import kvstore
 from services.apps.customer_keys import beside, keys_checked
-from services.orders.clear_records import RECORDS, encrypt_clear_records
-from services.orders.records import ADDRESSES
+from services.orders.clear_records import OF_ORDERS, RECORDS, encrypt_clear_records
 from services.store.commands import Commands
 from services.users.api_account import AccountApi, MyAccountApi
 from services.users.api_admin import AdminApi
@@ -64,7 +63,7 @@ def create_app(
         await asyncio.wait([working])
 
     app.cleanup_ctx.append(partial(keys_checked, store))
-    app.cleanup_ctx.append(beside(partial(encrypt_clear_records, store, RECORDS.keys() - {ADDRESSES})))
+    app.cleanup_ctx.append(beside(partial(encrypt_clear_records, store, RECORDS.keys() - OF_ORDERS)))
     if settings.erased_list is not None:
         app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, settings.erased_list).run))
     app.cleanup_ctx.append(passwords_of)

@@ -178,6 +178,15 @@ class ReturnBody(Struct, frozen=True, rename={"arrived": "received", "refund_num
     updated_at: Timestamp
 
 
+class NoteBody(Struct, frozen=True):
+    """A note of staff on an order. `user_id` is its author."""
+
+    number: int
+    text: str
+    user_id: int
+    created_at: Timestamp
+
+
 class EventBody(Struct, frozen=True):
     """Something that happened to an order. `type` names the thing and its new state: `payment.authorised`. `actor` is
     the user who gave the command. Only staff see it, in lists."""

@@ -20,7 +20,7 @@ import structlog
 from msgspec import Struct
 
 import kvstore
-from services.orders.records import ADDRESSES, ShipTo
+from services.orders.records import ADDRESSES, NOTES, Note, ShipTo
 from services.problems import Problem
 from services.store.audit_log import AUDIT, AuditEntry, owner_of
 from services.store.ids import now_ms
@@ -55,8 +55,11 @@ RECORDS: Final[dict[bytes, _Kind | None]] = {
     b"mailed/": _Kind(MailedToken, _user_in_key),
     b"email-change/": _Kind(EmailChange, _user_in_key),
     ADDRESSES: _Kind(ShipTo, lambda key, record: SHOP),
+    NOTES: _Kind(Note, lambda key, record: SHOP),
     AUDIT: _Kind(AuditEntry, lambda key, record: owner_of(record)),
 }
+# The order service encrypts these kinds, and the user service all others.
+OF_ORDERS: Final = frozenset({ADDRESSES, NOTES})
 
 
 def has_clear_data(prefix: bytes, record: kvstore.Record) -> bool:

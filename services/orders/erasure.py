@@ -1,6 +1,6 @@
 """Erasure: removes a person's data from the orders when their account is erased.
 
-The orders stay. Their delivery addresses are deleted, and so are the person's carts.
+The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts.
 
 An order that is under way still needs its address. It gets a mark (`forget_by_ms`). The change that ends the order also
 deletes the address, in the same transaction (`draft.py`). The user was told a last date for this (`Retention` in the
@@ -19,6 +19,7 @@ from typing import Final
 import kvstore
 from services.carts.carts import active_carts_of, cart_key, carts_of
 from services.orders.draft import Draft
+from services.orders.notes import forget_notes
 from services.orders.order_store import OrderStore
 from services.orders.records import address_key, decode_order, order_key, user_orders_of
 from services.orders.states import OrderState
@@ -42,7 +43,7 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: StepRu
     user_id = int(run.step.subject)
     by_ms = int(run.step.arguments.get("by_ms", run.step.due_ms))
     is_last = now_ms() >= by_ms
-    some_left = await _forget_addresses(store, orders, user_id, by_ms, is_last=is_last)
+    some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     await _forget_carts(store, user_id)
     if some_left and not is_last:
         await run.finish(success=[steps.put(FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
@@ -58,11 +59,9 @@ def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
         draft.want_attention(ADDRESS_ERASED)
 
 
-async def _forget_addresses(
-    store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool
-) -> bool:
-    """Delete the addresses of the user's orders that have ended, and mark the others. Return whether there are
-    others."""
+async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
+    """Delete the notes on all orders of the user. Delete the addresses of the orders that have ended, and mark the
+    others. Return whether there are others."""
     some_left = False
     index, after = user_orders_of(user_id), b""
     while True:
@@ -70,6 +69,7 @@ async def _forget_addresses(
         ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]
         if not ids:
             return some_left
+        await forget_notes(store, ids)
         ended: list[kvstore.Operation] = []
         for order in await read_values(store, map(order_key, ids), decode_order):
             if order.state in _ENDED:  # these states are final, and such an order cannot get a new address

@@ -7,6 +7,7 @@
 | `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
 | `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
 | `order-address/{order}` | `ShipTo` |
+| `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, from the second event on: see `first_event` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
@@ -46,6 +47,7 @@ from services.orders.states import (
     StateMachine,
 )
 from services.store.ids import ID_MAX
+from services.store.sealing import Personal
 from services.users.addresses import PostalAddress
 
 LINES_MAX: Final = 100  # a line needs four operations, so this is well within the 1,024 of a transaction
@@ -161,6 +163,16 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
     """The delivery address of an order: a copy of the address that the customer gave. It is encrypted with the shop's
     key, and not with the customer's: an order that is under way needs its address, also if the account is erased."""
+
+
+class Note(Struct, frozen=True, tag_field="v", tag=1):
+    """A note of staff on an order (`notes.py`). `user_id` is its author. The text is encrypted with the shop's key."""
+
+    order_id: int
+    number: int
+    text: Personal[str]
+    user_id: int
+    created_ms: int
 
 
 class CaptureMode(StrEnum):
@@ -390,6 +402,7 @@ STATE_INDEX: Final = b"order-state/"
 ATTENTION: Final = b"order-attention/"
 EVENTS: Final = b"order-event/"
 ADDRESSES: Final = b"order-address/"
+NOTES: Final = b"order-note/"
 
 
 def inverted(number: int) -> bytes:
@@ -407,6 +420,14 @@ def attention_key(order_id: int) -> bytes:
 
 def address_key(order_id: int) -> bytes:
     return b"%b%d" % (ADDRESSES, order_id)
+
+
+def notes_of(order_id: int) -> bytes:
+    return b"%b%d/" % (NOTES, order_id)
+
+
+def note_key(order_id: int, number: int) -> bytes:
+    return b"%b%06d" % (notes_of(order_id), number)
 
 
 def events_of(order_id: int) -> bytes:

@@ -28,6 +28,11 @@ _PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_UNSEEN}{_UNPRINTABLE}][^{_UNPRINTABLE}]*
 Name = Annotated[str, Meta(min_length=1, max_length=200, pattern=_PRINTABLE)]
 Text = Annotated[str, Meta(min_length=1, max_length=500, pattern=_PRINTABLE)]
 
+# The same for a page of text, which may have line feeds.
+_IN_LINES = r"[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*"
+_PRINTABLE_LINES = rf"\A{_IN_LINES}[^{_UNSEEN}{_UNPRINTABLE}]{_IN_LINES}\Z"
+LongText = Annotated[str, Meta(min_length=1, max_length=2000, pattern=_PRINTABLE_LINES)]
+
 
 class RequestBody(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Base class of request bodies. When a body is encoded for its fingerprint, fields with their default value are

@@ -116,6 +116,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
             await paid.did(
                 staff, f"{path('returned')}/returns/1/receive", {"note": "one is broken", "restocked": some("cup", 1)}
             )
+    await paid.did(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
 
     # One of two pieces came back. Another return was closed, because nothing came.

@@ -44,7 +44,7 @@ PARTS: Final[dict[str, tuple[bytes, Callable[[bytes], Any]]]] = {
     "event": (b"order-event/", decode_event),
 }
 ORPHAN: Final = declare(
-    "orphan", "Payments, refunds, shipments, returns, events and addresses belong to an existing order."
+    "orphan", "Payments, refunds, shipments, returns, events, addresses and notes belong to an existing order."
 )
 # Orders in a batch. If each has a hundred lines and a hundred parts, a batch takes some 50 MB.
 _BATCH: Final = 64

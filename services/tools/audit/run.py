@@ -13,13 +13,14 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.orders.records import ADDRESSES
+from services.orders.records import ADDRESSES, NOTES
 from services.payments.provider import Books
 from services.store.audit_log import AUDIT
 from services.tools.audit import answers, missing_steps, order_indexes, orders, stock
 from services.tools.audit.books import BooksPass
 from services.tools.audit.clear_records import count_clear_records
 from services.tools.audit.findings import CODES, Findings, Violation
+from services.tools.audit.notes import check_notes
 from services.tools.audit.orders import OrderPass
 from services.tools.audit.recorded_changes import check_recorded_changes
 from services.tools.audit.view import Progress, View
@@ -27,7 +28,7 @@ from services.tools.audit.view import Progress, View
 # If a revision is forgotten three times, the store keeps too little history for its size.
 RUNS_MAX: Final = 3
 _SCANNED: Final = (
-    orders.ORDERS, ADDRESSES, *(prefix for prefix, _ in orders.PARTS.values()),
+    orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, stock.STOCK, stock.PRODUCTS,
     answers.ANSWERS, answers.CARTS, missing_steps.STEPS, missing_steps.PARKED, AUDIT,
 )  # fmt: skip
@@ -83,6 +84,7 @@ async def _run(store: kvstore.Client, books: Books | None, progress: Progress | 
     over_orders = OrderPass(view, steps, for_books=books is not None)
     await over_orders.run()
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
+    checked["notes"] = await check_notes(view, steps)
     checked["products"] = await stock.check_stock(view, over_orders.promised)
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["stored answers"] = await answers.check_answers(view)
