@@ -32,6 +32,7 @@ from services.orders.api_payments import PaymentEndpoints, WebhookEndpoints
 from services.orders.clear_records import OF_ORDERS, encrypt_clear_records
 from services.orders.event_stream import EventFeed
 from services.orders.notes import OrderNotes
+from services.orders.open_returns import index_open_returns
 from services.orders.order_store import OrderStore
 from services.orders.placement import OrderPlacement
 from services.payments.loading import OpenProvider, open_sandbox
@@ -91,6 +92,7 @@ def create_app(
     app = new_app(store, api, access_log)
     app.cleanup_ctx.append(partial(keys_checked, store))
     app.cleanup_ctx.append(beside(partial(encrypt_clear_records, store, OF_ORDERS)))
+    app.cleanup_ctx.append(beside(partial(index_open_returns, store)))
     app.cleanup_ctx.append(webhooks.running)
     app.cleanup_ctx.append(partial(_reindexing, store))
     return app

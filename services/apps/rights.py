@@ -34,6 +34,7 @@ from services.orders.records import (
     DECODERS,
     EVENTS,
     NOTES,
+    OPEN_RETURNS,
     STATE_INDEX,
     inbox_key,
     order_key,
@@ -86,7 +87,7 @@ _PRODUCTS: Final = _kinds(PRODUCTS, CATEGORIES, WORDS, SKUS)
 _STOCK: Final = _kinds(on_hand_key(""))
 _CARTS: Final = _kinds(cart_key(0), carts_of(0), active_carts_of(0))
 _ORDERS: Final = _kinds(
-    order_key(0), user_orders_of(0), STATE_INDEX, ATTENTION, EVENTS, ADDRESSES, NOTES,
+    order_key(0), user_orders_of(0), STATE_INDEX, ATTENTION, OPEN_RETURNS, EVENTS, ADDRESSES, NOTES,
     *(part_prefix(kind.machine.noun, 0) for kind in DECODERS),
 )  # fmt: skip
 _ACCOUNTS: Final = _kinds(

@@ -13,6 +13,7 @@ Every draft does this:
 - It writes the order's record, even if only a part has changed. So changes of one order follow each other.
 - It changes stock by `Add`, so orders of the same product do not make each other fail. No stock falls below 0.
 - It writes an event for each new state.
+- It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
@@ -38,6 +39,7 @@ from services.orders.records import (
     Payment,
     Refund,
     Return,
+    ReturnWait,
     Shipment,
     StockHeld,
     address_key,
@@ -48,6 +50,7 @@ from services.orders.records import (
     decode_return,
     decode_shipment,
     event_key,
+    open_return_key,
     order_key,
     order_state_key,
     part_key,
@@ -189,7 +192,16 @@ class Draft:
             self._follow(part)
         elif isinstance(part, Return):
             self.set(return_status=self.returns[max(self.returns)].state)
+            self.index_returns()
         return part
+
+    def index_returns(self) -> None:
+        """Write or delete each entry of the order in the index of open returns. Also the entries that should be
+        unchanged are written, because an older version may have changed a return without them."""
+        waits = {one.waits_for for one in self.returns.values()}
+        for wait in ReturnWait:
+            key = open_return_key(wait, self.order.id)
+            self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
 
     def _follow(self, payment: Payment) -> None:
         """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and becomes

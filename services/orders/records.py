@@ -6,6 +6,7 @@
 | `user-orders/{user}/{inverted time}/{order}` | nothing: the index of a user's orders, newest first |
 | `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
 | `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
+| `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
 | `order-address/{order}` | `ShipTo` |
 | `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, from the second event on: see `first_event` |
@@ -313,6 +314,20 @@ class Shipment(Struct, frozen=True, tag_field="v", tag=1):
         return without(self.lines, self.missing)
 
 
+class ReturnWait(StrEnum):
+    """The thing that an open return waits for: a decision of staff, or the goods."""
+
+    DECISION = "decision"
+    GOODS = "goods"
+
+
+_RETURN_WAITS: Final = {
+    ReturnState.REQUESTED: ReturnWait.DECISION,
+    ReturnState.APPROVED: ReturnWait.GOODS,
+    ReturnState.PARTIALLY_RECEIVED: ReturnWait.GOODS,
+}
+
+
 class Return(Struct, frozen=True, tag_field="v", tag=1):
     """Goods that a customer sends back, perhaps in several parcels. `lines` are the pieces that the customer announced.
     `received` are those that arrived (but use `arrived`). `restocked` are those that can be sold again; the others were
@@ -341,6 +356,11 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
     def to_come(self) -> tuple[LineItem, ...]:
         """The announced pieces that have not arrived."""
         return without(self.lines, self.arrived)
+
+    @property
+    def waits_for(self) -> ReturnWait | None:
+        """The thing that the return waits for, or None if it has ended."""
+        return _RETURN_WAITS.get(self.state)
 
 
 Part = Payment | Refund | Shipment | Return
@@ -400,6 +420,8 @@ def user_orders_of(user_id: int) -> bytes:
 
 STATE_INDEX: Final = b"order-state/"
 ATTENTION: Final = b"order-attention/"
+OPEN_RETURNS: Final = b"open-return/"
+RETURNS: Final = b"return/"
 EVENTS: Final = b"order-event/"
 ADDRESSES: Final = b"order-address/"
 NOTES: Final = b"order-note/"
@@ -416,6 +438,14 @@ def order_state_key(state: OrderState, order_id: int) -> bytes:
 
 def attention_key(order_id: int) -> bytes:
     return ATTENTION + inverted(order_id)
+
+
+def open_returns_of(wait: ReturnWait) -> bytes:
+    return b"%b%b/" % (OPEN_RETURNS, wait.encode())
+
+
+def open_return_key(wait: ReturnWait, order_id: int) -> bytes:
+    return open_returns_of(wait) + inverted(order_id)
 
 
 def address_key(order_id: int) -> bytes:

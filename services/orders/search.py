@@ -1,10 +1,11 @@
 """The search for orders. Customers find their own orders, and staff find all.
 
-One of three indexes gives the candidates:
+One of four indexes gives the candidates:
 - the index of orders that need attention, if the query asks for these;
 - the index of one user's orders, if the query names a user or an email, and always for customers;
+- the index of open returns, if the query asks for orders with a return that waits;
 - otherwise the index by state. A query without a state reads the ranges of all states in one transaction, and merges
-  them, the newest first.
+  them, the newest first. Only confirmed orders wait for a capture, a shipment or a delivery.
 
 If the query has a period, only this part of the index is read. Then the record of each candidate is read, and all
 conditions are checked against it. A page ends after `LOOKED_AT_MAX` candidates. So it may have fewer orders than were
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from enum import StrEnum
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -28,12 +30,23 @@ from msgspec import Meta, Struct
 import kvstore
 from services.catalogue.records import Sku
 from services.orders.bodies import OrderBody, order_of
-from services.orders.records import ATTENTION, STATE_INDEX, Order, decode_order, inverted, order_key, user_orders_of
+from services.orders.records import (
+    ATTENTION,
+    STATE_INDEX,
+    Order,
+    ReturnWait,
+    decode_order,
+    inverted,
+    open_return_key,
+    open_returns_of,
+    order_key,
+    user_orders_of,
+)
 from services.orders.states import OrderState
 from services.problems import Problem, parameter_problem
 from services.store.audit_log import AuditLog, StaffRequest
 from services.store.ids import ID_MAX, Moment, first_id, parse_order_number
-from services.store.records import read_ranges, read_values
+from services.store.records import read_keys, read_ranges, read_values
 from services.users.email_index import find_account
 from services.users.emails import EMAIL_BYTES_MAX, email_or_none
 from services.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
@@ -63,6 +76,44 @@ CustomersEmail = Annotated[
 ]
 
 
+class WaitsFor(StrEnum):
+    """The work that an order waits for. An order may wait for several things at once.
+
+    - `capture`: it is confirmed, and less is captured than is owed.
+    - `shipment`: it is confirmed and paid, and has pieces that are still to be shipped.
+    - `delivery`: it has shipped pieces that are not delivered.
+    - `return_decision`: it has a return that is requested.
+    - `return_goods`: it has a return that is approved or partially received.
+    """
+
+    CAPTURE = "capture"
+    SHIPMENT = "shipment"
+    DELIVERY = "delivery"
+    RETURN_DECISION = "return_decision"
+    RETURN_GOODS = "return_goods"
+
+
+_OF_RETURNS: Final[dict[WaitsFor | None, ReturnWait]] = {
+    WaitsFor.RETURN_DECISION: ReturnWait.DECISION,
+    WaitsFor.RETURN_GOODS: ReturnWait.GOODS,
+}
+
+
+def _may_wait_for(order: Order, work: WaitsFor) -> bool:
+    """Return whether the order waits for this work. For returns, the order's record only tells whether one is open. The
+    index of open returns tells what it waits for."""
+    is_confirmed = order.state is OrderState.CONFIRMED
+    match work:
+        case WaitsFor.CAPTURE:
+            return is_confirmed and order.captured < order.owed
+        case WaitsFor.SHIPMENT:
+            return is_confirmed and order.captured >= order.owed and any(line.open for line in order.lines)
+        case WaitsFor.DELIVERY:
+            return any(line.shipped > line.delivered for line in order.lines)
+        case WaitsFor.RETURN_DECISION | WaitsFor.RETURN_GOODS:
+            return any(line.returning for line in order.lines)
+
+
 class OrderQuery(PageQuery, frozen=True):
     """The conditions of a search. An order must meet all that are given."""
 
@@ -82,6 +133,7 @@ class OrderQuery(PageQuery, frozen=True):
         Annotated[AttentionCode, Meta(description="For staff: a code for which staff have to look at the order.")]
         | None
     ) = None
+    waits_for: Annotated[WaitsFor, Meta(description="For staff: the work that the order waits for.")] | None = None
 
 
 # Candidates that are read for one page, if the index alone cannot decide. The next page continues after them.
@@ -92,7 +144,7 @@ _READ_AT_ONCE: Final = 100  # candidates; if all of them match, that is a full p
 # than both together. The search reads the orders of a few more seconds for it.
 _ID_AND_TIME_APART_MS: Final = 5_000
 
-_Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code"]
+_Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code", "waits_for"]
 
 
 class _Candidates(Struct, frozen=True):
@@ -117,13 +169,14 @@ class _Criteria(Struct, frozen=True):
     too_new_ms: int | None
 
     def matches(self, order: Order) -> bool:
-        """Return whether the order meets all conditions, apart from its number."""
+        """Return whether the order meets all conditions, apart from its number and what its open returns wait for."""
         query = self.query
         return (
             query.state in (None, order.state)
             and self.user_id in (None, order.user_id)
             and query.needs_attention in (None, bool(order.needs_attention))
             and (query.attention_code is None or query.attention_code in order.attention_codes)
+            and (query.waits_for is None or _may_wait_for(order, query.waits_for))
             and (self.oldest_ms is None or order.created_ms >= self.oldest_ms)
             and (self.too_new_ms is None or order.created_ms < self.too_new_ms)
             and (query.sku is None or any(line.sku.lower() == query.sku.lower() for line in order.lines))
@@ -138,6 +191,7 @@ class _Criteria(Struct, frozen=True):
             "placed": self.oldest_ms is not None or self.too_new_ms is not None,
             "needs_attention": self.query.needs_attention is not None,
             "attention_code": self.query.attention_code is not None,
+            "waits_for": self.query.waits_for is not None,
         }
         is_exact = all(name in decided for name, is_given in given.items() if is_given)
         return self.query.limit if is_exact else LOOKED_AT_MAX
@@ -173,8 +227,8 @@ class OrderSearch:
         """Return a page of the orders that meet the query, and that the caller may read. `staff` is None for customers.
         Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`."""
         if not caller.is_staff:
-            for_staff = (query.needs_attention, query.attention_code, query.email)
-            if for_staff != (None, None, None) or query.user_id not in (None, caller.user_id):
+            for_staff = (query.needs_attention, query.attention_code, query.email, query.waits_for)
+            if any(one is not None for one in for_staff) or query.user_id not in (None, caller.user_id):
                 raise Problem("forbidden", "Only staff may search the orders of others")
             query = msgspec.structs.replace(query, user_id=caller.user_id)
         wanted = await self._criteria(query)
@@ -186,16 +240,26 @@ class OrderSearch:
         looked_at = 0
         while wanted is not None and looked_at < len(found.ids) and len(chosen) < query.limit:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
-            for order in await read_values(
-                self._store, map(order_key, found.ids[looked_at : looked_at + size]), decode_order
-            ):
+            keys = map(order_key, found.ids[looked_at : looked_at + size])
+            orders = await read_values(self._store, keys, decode_order)
+            matching = await self._matching(wanted, orders)
+            for order in orders:
                 if len(chosen) == query.limit:
                     break
                 looked_at += 1
-                if wanted.matches(order):
+                if order.id in matching:
                     chosen.append(order_of(order))
         more = found.more or looked_at < len(found.ids)
         return Page(chosen, more, cursor_of(found.places[looked_at - 1]) if more else None)
+
+    async def _matching(self, wanted: _Criteria, orders: list[Order]) -> set[int]:
+        """Return the ids of those orders that meet all conditions."""
+        ids = [order.id for order in orders if wanted.matches(order)]
+        wait = _OF_RETURNS.get(wanted.query.waits_for)
+        if wait is None:
+            return set(ids)
+        entries = await read_keys(self._store, (open_return_key(wait, order_id) for order_id in ids))
+        return {order_id for order_id, entry in zip(ids, entries, strict=True) if entry is not None}
 
     async def _criteria(self, query: OrderQuery) -> _Criteria | None:
         """Return the criteria of a query, or None if no order can meet them. Raises `Problem` `invalid_parameter`."""
@@ -233,7 +297,10 @@ class OrderSearch:
             places = [record.key[len(prefix) :] for record in found.records[:look_at]]
             ids = [int(place.rpartition(b"/")[2]) for place in places]
             return _Candidates(places, ids, len(found.records) > look_at)
-        states = list(OrderState) if query.state is None else [query.state]
+        if query.waits_for in _OF_RETURNS:
+            return await self._merged([open_returns_of(_OF_RETURNS[query.waits_for])], wanted, wanted.look_at())
+        possible = list(OrderState) if query.waits_for is None else [OrderState.CONFIRMED]
+        states = [state for state in possible if query.state in (None, state)]
         prefixes = [b"%b%b/" % (STATE_INDEX, state.encode()) for state in states]
         return await self._merged(prefixes, wanted, wanted.look_at("state"))
 

@@ -618,6 +618,7 @@ class OrderRules(RuleBasedStateMachine):
             attention=attention.value.decode() if attention is not None else None,
             cart=None,
             has_address=found.has_address,
+            open_returns=frozenset(record.key for record in self.shelf.prefixed(b"open-return/")),
         )
 
     def stocks(self, case: Case) -> list[ProductStock]:

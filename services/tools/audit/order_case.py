@@ -26,7 +26,8 @@ class DurableSteps(Struct, frozen=True):
 
 class Case(Struct, frozen=True):
     """An order, its parts in the order of their keys, and what else must agree with it. `attention` is the order's
-    entry in the index of orders that need attention. `cart` is the cart that the order names. Both may be None."""
+    entry in the index of orders that need attention. `cart` is the cart that the order names. Both may be None.
+    `open_returns` are the keys of its entries in the index of open returns."""
 
     key: bytes
     order: Order
@@ -41,6 +42,7 @@ class Case(Struct, frozen=True):
     attention: str | None
     cart: Cart | None
     has_address: bool
+    open_returns: frozenset[bytes]
 
     def part(self, kind: str, number: int) -> bytes:
         """Return the key of a part, such as payment 2."""

@@ -14,9 +14,13 @@ from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import READS_AT_ONCE, View, batched
 
 ATTENTION: Final = b"order-attention/"
+OPEN_RETURNS: Final = b"open-return/"
 STATES: Final = b"order-state/"
 USERS: Final = b"user-orders/"
 _LARGEST: Final = 2**53 - 1  # keys contain this minus the id, so that the newest order comes first
+
+# The parts of the index of open returns, with the states of the returns in each.
+_WAITS: Final = {"decision": ("requested",), "goods": ("approved", "partially_received")}
 
 # An order's number is written in Crockford's base 32. Its check digit is calculated in the finite field GF(32).
 _DIGITS: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
@@ -38,6 +42,13 @@ def user_index_key(order: Order) -> bytes:
 
 def attention_index_key(order: Order) -> bytes:
     return ATTENTION + inverted(order.id).encode()
+
+
+def return_index_keys(order: Order) -> dict[bytes, tuple[str, ...]]:
+    """Return the keys that the order may have in the index of open returns, each with the states that it stands for."""
+    if not order.returns:
+        return {}
+    return {OPEN_RETURNS + f"{wait}/{inverted(order.id)}".encode(): states for wait, states in _WAITS.items()}
 
 
 def number_of(order_id: int) -> str:
@@ -96,10 +107,21 @@ def attention_index(case: Case) -> Iterator[Difference]:
         yield Difference(attention_index_key(case.order), needed or "no entry", case.attention or "no entry")
 
 
+@ORDER_CHECKS("return_index")
+def return_index(case: Case) -> Iterator[Difference]:
+    """The index of open returns has an entry for each order with a return that waits for a decision, or for goods, and
+    no other entries."""
+    for key, states in return_index_keys(case.order).items():
+        is_needed = any(one.state in states for one in case.returns)
+        if is_needed != (key in case.open_returns):
+            yield Difference(key, "an entry" if is_needed else "no entry", "none" if is_needed else "an entry")
+
+
 async def check_indexes(view: View) -> int:
     """Check that each entry belongs to its order. Returns how many entries there are."""
     entries = 0
-    for prefix, code in ((STATES, "state_index"), (USERS, "user_index"), (ATTENTION, "attention_index")):
+    codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
+    for prefix, code in codes.items():
         async for batch in batched(view.scan(prefix, keys_only=True), READS_AT_ONCE):
             entries += len(batch)
             keys = [record.key for record in batch]
@@ -111,6 +133,7 @@ async def check_indexes(view: View) -> int:
                 order = view.decode(decode_order, record)
                 if order is not None and key not in (
                     state_index_key(order), user_index_key(order), attention_index_key(order),
+                    *return_index_keys(order),
                 ):  # fmt: skip
                     view.findings.add(code, key, "an entry that agrees with its order", f"the order is {order.state}")
     return entries

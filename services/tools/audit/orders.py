@@ -31,7 +31,7 @@ from services.tools.audit import (  # imported because they declare the checks o
 )
 from services.tools.audit.findings import declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableSteps
-from services.tools.audit.order_indexes import attention_index_key, state_index_key, user_index_key
+from services.tools.audit.order_indexes import attention_index_key, return_index_keys, state_index_key, user_index_key
 from services.tools.audit.stock import Promised
 from services.tools.audit.view import RECORD_KEY, Grouped, View, batched
 
@@ -108,6 +108,8 @@ class OrderPass:
         in_state_index = await view.get([state_index_key(order) for _, order, _ in orders], keys_only=True)
         in_user_index = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
         attention = await view.get([attention_index_key(order) for _, order, _ in orders])
+        of_returns = await view.get([key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True)
+        open_returns = frozenset(record.key for record in of_returns if record is not None)
         carts = await view.get([b"cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
             why, cart = attention[at], carts[at]
@@ -127,6 +129,7 @@ class OrderPass:
                 attention=why.value.decode(errors="replace") if why is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
                 has_address=order.id in with_address,
+                open_returns=open_returns.intersection(return_index_keys(order)),
             )
             ORDER_CHECKS.run(case, view.findings)
             self._count(case)

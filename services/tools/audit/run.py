@@ -29,8 +29,8 @@ from services.tools.audit.view import Progress, View
 RUNS_MAX: Final = 3
 _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
-    order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, stock.STOCK, stock.PRODUCTS,
-    answers.ANSWERS, answers.CARTS, missing_steps.STEPS, missing_steps.PARKED, AUDIT,
+    order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
+    stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_steps.STEPS, missing_steps.PARKED, AUDIT,
 )  # fmt: skip
 
 
