@@ -1,4 +1,4 @@
-"""Endpoints of orders: place, read, find, cancel, follow their events, and deal with those that need attention."""
+"""Endpoints of orders: place, read, find, count, cancel, follow their events, and attend to them."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from services.orders import cancellation_rules, fulfilment_rules
 from services.orders.bodies import EventBody, OrderBody, OrderTotalBody, StaffOrderBody, event_of, order_body, order_of
 from services.orders.draft import Draft
 from services.orders.event_stream import EventFeed
+from services.orders.figures import FiguresBody, FiguresQuery, read_figures
 from services.orders.order_store import OrderStore, may_see, no_order
 from services.orders.placement import LineItemInput, OrderInput, OrderPlacement
 from services.orders.records import (
@@ -102,6 +103,15 @@ class OrderEndpoints:
         there is a `next_cursor`.
         """
         return json_response(encode(await self._search.page(call.caller, query, call.staff_if_any)))
+
+    @get("/v1/order-figures", {200: FiguresBody}, access=Access.STAFF)
+    async def read_order_figures(self, call: Call, query: FiguresQuery) -> web.Response:
+        """Count the orders of a period, step by step
+
+        A period has at most 200 steps, and each is in the answer, also an empty one. At most 20,000 orders are counted,
+        the newest first. If the period has more, `is_complete` is false.
+        """
+        return json_response(encode(await read_figures(self._store, query)))
 
     @get("/v1/orders/{id}", {200: OrderBody, 304: None}, access=Access.SIGNED_IN)
     async def read_order(self, call: Call, id: Id) -> web.Response:

@@ -14,9 +14,9 @@ import structlog
 
 import kvstore
 from services.orders.draft import Draft
+from services.orders.id_indexes import id_at
 from services.orders.order_store import OrderStore
 from services.orders.records import OPEN_RETURNS, RETURNS, decode_return, open_return_key
-from services.store.ids import ID_MAX
 from services.work.steps import Again
 
 _AGAIN_S: Final = 5.0  # a cluster without a leader elects one in less time
@@ -49,7 +49,7 @@ async def correct_index(store: kvstore.Client) -> int:
         if one.waits_for is not None:
             wanted.add(open_return_key(one.waits_for, one.order_id))
     # A return may have changed since it was read. That does no harm: the draft reads the order's returns again.
-    order_ids = {ID_MAX - int(key.rpartition(b"/")[2]) for key in held ^ wanted}
+    order_ids = {id_at(key.rpartition(b"/")[2]) for key in held ^ wanted}
     orders = OrderStore(store)
     for order_id in sorted(order_ids):
         await orders.apply(order_id, Draft.index_returns)

@@ -19,8 +19,6 @@ what somebody buys.
 
 from __future__ import annotations
 
-import heapq
-import itertools
 from enum import StrEnum
 from typing import Annotated, Final, Literal
 
@@ -30,9 +28,9 @@ from msgspec import Meta, Struct
 import kvstore
 from services.catalogue.records import Sku
 from services.orders.bodies import OrderBody, order_of
+from services.orders.id_indexes import id_at, indexes_of, read_places, span_of
 from services.orders.records import (
     ATTENTION,
-    STATE_INDEX,
     Order,
     ReturnWait,
     decode_order,
@@ -45,8 +43,8 @@ from services.orders.records import (
 from services.orders.states import OrderState
 from services.problems import Problem, parameter_problem
 from services.store.audit_log import AuditLog, StaffRequest
-from services.store.ids import ID_MAX, Moment, first_id, parse_order_number
-from services.store.records import read_keys, read_ranges, read_values
+from services.store.ids import ID_MAX, Moment, parse_order_number
+from services.store.records import read_keys, read_values
 from services.users.email_index import find_account
 from services.users.emails import EMAIL_BYTES_MAX, email_or_none
 from services.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
@@ -139,10 +137,6 @@ class OrderQuery(PageQuery, frozen=True):
 # Candidates that are read for one page, if the index alone cannot decide. The next page continues after them.
 LOOKED_AT_MAX: Final = 500
 _READ_AT_ONCE: Final = 100  # candidates; if all of them match, that is a full page
-# The indexes by state and of attention are ordered by id. An id has a time, but the condition is on `created_ms`. The
-# two are taken one after the other, so they differ by a pause of the process, or by a step of its clock. This is more
-# than both together. The search reads the orders of a few more seconds for it.
-_ID_AND_TIME_APART_MS: Final = 5_000
 
 _Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code", "waits_for"]
 
@@ -205,11 +199,7 @@ class _Criteria(Struct, frozen=True):
 
     def by_id(self) -> tuple[bytes, bytes]:
         """Return where the page begins and ends in an index by inverted id. The range may be some seconds too long."""
-        begin = end = b""
-        if self.too_new_ms is not None:
-            begin = inverted(min(max(first_id(self.too_new_ms + _ID_AND_TIME_APART_MS), 0), ID_MAX))
-        if self.oldest_ms is not None:
-            end = inverted(min(max(first_id(self.oldest_ms - _ID_AND_TIME_APART_MS), 0), ID_MAX)) + b"\0"
+        begin, end = span_of(self.oldest_ms, self.too_new_ms)
         return self._after_cursor(begin), end
 
     def _after_cursor(self, begin: bytes) -> bytes:
@@ -301,24 +291,9 @@ class OrderSearch:
             return await self._merged([open_returns_of(_OF_RETURNS[query.waits_for])], wanted, wanted.look_at())
         possible = list(OrderState) if query.waits_for is None else [OrderState.CONFIRMED]
         states = [state for state in possible if query.state in (None, state)]
-        prefixes = [b"%b%b/" % (STATE_INDEX, state.encode()) for state in states]
-        return await self._merged(prefixes, wanted, wanted.look_at("state"))
+        return await self._merged(indexes_of(states), wanted, wanted.look_at("state"))
 
     async def _merged(self, prefixes: list[bytes], wanted: _Criteria, look_at: int) -> _Candidates:
         """Return the candidates of several indexes by inverted id, merged."""
-        begin, end = wanted.by_id()
-        if end and begin >= end:
-            return _NOTHING
-        ends = [prefix + end if end else kvstore.prefix_end(prefix) for prefix in prefixes]
-        found = await read_ranges(
-            self._store,
-            [
-                kvstore.Range(prefix + begin, end, limit=look_at + 1, keys_only=True)
-                for prefix, end in zip(prefixes, ends, strict=True)
-            ],
-        )
-        tails = (
-            [record.key[len(prefix) :] for record in records] for prefix, records in zip(prefixes, found, strict=True)
-        )
-        places = list(itertools.islice(heapq.merge(*tails), look_at + 1))
-        return _Candidates(places[:look_at], [ID_MAX - int(place) for place in places[:look_at]], len(places) > look_at)
+        places = await read_places(self._store, prefixes, *wanted.by_id(), look_at + 1)
+        return _Candidates(places[:look_at], [id_at(place) for place in places[:look_at]], len(places) > look_at)
