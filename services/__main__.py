@@ -401,7 +401,7 @@ def access(endpoints: str, programs: tuple[str, ...], directory: Path | None, dr
     """Give each program an access key for its own records.
 
     \b
-      python -m services access                users, orders, worker, audit, backup
+      python -m services access                users, orders, worker, pages, audit, backup
       python -m services access seed           only in a shop for tests
 
     It needs the URL of an admin key. Run it again at the beginning of each upgrade: then the keys also get the rights

@@ -11,6 +11,7 @@ a program also has to read them.
 | `users` | the user service, and the commands that do a part of its work (`COMMANDS`) |
 | `orders` | the order service |
 | `worker` | workers |
+| `pages` | the pages in the browser. It writes nothing, and reads the records that `/cluster` shows |
 | `audit` | `python -m services audit`. It reads what the others read, but no keys |
 | `backup` | `kvstore backup`, which reads everything |
 | `seed` | `python -m services seed`. Only a shop for tests needs it |
@@ -41,6 +42,7 @@ from services.orders.records import (
     part_prefix,
     user_orders_of,
 )
+from services.pages.cluster.readable import SHOWN
 from services.private_files import ADMIN
 from services.store.audit_log import AUDIT, about, activity_of
 from services.store.commands import COMMANDS as ANSWERS
@@ -126,6 +128,7 @@ RIGHTS: Final[dict[str, Rights]] = {
     "users": _USERS,
     "orders": _ORDERS_OF_CUSTOMERS,
     "worker": _WORKER,
+    "pages": _rights(frozenset(), read={*SHOWN, READY_KEY}),
     "audit": _rights(
         frozenset(), read=(_USERS.read | _ORDERS_OF_CUSTOMERS.read | _WORKER.read) - _SIGNING_KEYS - _CUSTOMER_KEYS
     ),

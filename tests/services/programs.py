@@ -18,7 +18,7 @@ from kvstore.embedded import EmbeddedClient, EmbeddedConnector
 from services.apps.rights import RIGHTS
 
 _SECRET = "a secret that only these tests have".replace(" ", "-")
-_PROGRAMS = ("users", "orders", "worker")
+_PROGRAMS = ("users", "orders", "worker", "pages")
 _clients: WeakKeyDictionary[kvstore.Client, dict[str, kvstore.Client]] = WeakKeyDictionary()
 
 
@@ -41,7 +41,7 @@ async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
 
 
 def as_program(store: kvstore.Client, name: str) -> kvstore.Client:
-    """Return the client of `users`, `orders` or `worker`. If the store has no access keys, return `store`."""
+    """Return the client of one of `_PROGRAMS`. If the store has no access keys, return `store`."""
     return _clients[store][name] if store in _clients else store
 
 

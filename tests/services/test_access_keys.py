@@ -33,14 +33,16 @@ def test_no_program_can_use_what_it_does_not_need() -> None:
         assert not reads("orders", key)
     for key in (b"customer-key/1", b"signing-key/a", b"signing-key-current"):
         assert not reads("audit", key)
-    assert not any(RIGHTS[program].write for program in ("audit", "backup"))
+    for key in (b"user/1", b"session/1/a", b"order-address/1", b"payment/1/000001", b"signing-key/a", b"audit/1"):
+        assert not reads("pages", key)
+    assert not any(RIGHTS[program].write for program in ("audit", "backup", "pages"))
 
 
 def test_each_command_has_a_key() -> None:
     from services.__main__ import main
 
     of_kvstore = {"backup", "redis"}
-    assert {*COMMANDS, *RIGHTS} - of_kvstore <= set(main.commands)
+    assert {*COMMANDS, *RIGHTS} - of_kvstore <= {*main.commands, "pages"}
     assert [key_of(name) for name in ("worker", "create-staff", "demo")] == ["worker", "users", ADMIN]
 
 

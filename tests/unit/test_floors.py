@@ -56,8 +56,9 @@ SERVICES = {
     "catalogue": SHARED | {"payments"},
     "carts": SHARED | {"catalogue", "orders.records", "orders.states"},
     "orders": SHARED | {"work", "payments", "users", "catalogue", "carts"},
-    "apps": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders"},
-    "tools": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders"},
+    "pages": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders"},
+    "apps": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
+    "tools": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
     "__main__": SHARED | {"payments", "users", "catalogue", "apps", "tools"},
 }
 
@@ -107,7 +108,7 @@ def test_the_page_shows_the_floors(package: str, rooms: dict[str, set[str]]) -> 
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
     table = page.partition(f"### {package}/")[2].partition("\n#")[0]
     floors = {
-        name.removesuffix(".py"): int(floor) for floor, name in re.findall(r"^\| (\d) \| `(\S+)` \|", table, re.M)
+        name.removesuffix(".py"): int(floor) for floor, name in re.findall(r"^\| (\d+) \| `(\S+)` \|", table, re.M)
     }
     assert set(floors) == {room or "__init__" for room in rooms} - (GROUND if package == "kvstore" else set())
     for room, below in rooms.items():

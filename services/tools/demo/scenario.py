@@ -51,7 +51,7 @@ _ADDRESSES: Final = 50_000
 _TELL_EVERY_S: Final = 2.0  # how often the demo prints what it is waiting for
 
 # The access keys of `make run`. The last two are for commands that people type.
-_PROGRAMS: Final = ("users", "orders", "worker", "redis", "audit", "seed")
+_PROGRAMS: Final = ("users", "orders", "worker", "pages", "redis", "audit", "seed")
 
 STAFF_EMAIL: Final = "demo-staff@example.com"
 SKU: Final = "demo-cup"

@@ -1,0 +1,12 @@
+"""The data behind the page `/cluster`. Nothing here knows HTML or HTTP.
+
+| file | content |
+|---|---|
+| `monitor.py` | the nodes, and the figures of the last minute |
+| `probes.py` | questions to the store that nobody has to wait for |
+| `entries.py` | the newest transactions |
+| `keys.py` | browses, searches and reads records |
+| `readable.py` | which records the pages may read |
+| `printable.py` | keys and values as text |
+| `controls.py` | the interface of the buttons that only `make run` has |
+"""

@@ -1,0 +1,48 @@
+"""A probe is a question to the store that is asked again and again. Nobody has to wait for its answer."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+import kvstore
+
+T = TypeVar("T")
+
+
+class Probe(Generic[T]):
+    """A question, and its newest answer. At most one request is under way, so a slow node gets no more of them."""
+
+    def __init__(self, ask: Callable[[], Awaitable[T]]) -> None:
+        self._ask = ask
+        self._asking: asyncio.Task[None] | None = None
+        self._longest_ms: float | None = None
+        self.answer: T | None = None
+        """The newest answer. It stays if a later request fails."""
+        self.answered_s = 0.0
+        """When that answer came, by `time.monotonic`."""
+        self.error = ""
+        """The code of the error, if the last request failed."""
+
+    def start(self, group: asyncio.TaskGroup) -> asyncio.Task[None]:
+        """Ask, unless a request is under way. Returns the task of the request, which raises no `KvError`."""
+        if self._asking is None or self._asking.done():
+            self._asking = group.create_task(self._run())
+        return self._asking
+
+    def take_ms(self) -> float | None:
+        """Return how long the slowest answer since the last call took. Returns None if none came."""
+        longest_ms, self._longest_ms = self._longest_ms, None
+        return longest_ms
+
+    async def _run(self) -> None:
+        began_s = time.monotonic()
+        try:
+            self.answer = await self._ask()
+        except kvstore.KvError as error:
+            self.error = error.code
+        else:
+            self.error, self.answered_s = "", time.monotonic()
+            self._longest_ms = max(self._longest_ms or 0.0, round((self.answered_s - began_s) * 1000, 2))

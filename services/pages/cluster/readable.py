@@ -1,0 +1,48 @@
+"""Which records the pages may read.
+
+The pages face the internet. So their access key reads only `SHOWN`: records without a name, an address or a secret.
+
+The store does not tell a client its rights. So `readable` tries: first the whole prefix, and then each of `SHOWN`.
+If an operator lets the key read everything, the pages show everything. If the key gets one more prefix, people can
+browse it by its name, but no list has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import kvstore
+from services.catalogue.indexes import CATEGORIES, SKUS, WORDS
+from services.catalogue.records import PRODUCTS, on_hand_key
+from services.orders.records import STATE_INDEX, order_key
+
+
+def _kind_of(key: bytes) -> bytes:
+    return key[: key.index(b"/") + 1]
+
+
+# Payments have tokens. Events, parcels and steps tell what a customer or staff did. So they are not here.
+SHOWN: Final = tuple(
+    sorted((PRODUCTS, CATEGORIES, WORDS, SKUS, STATE_INDEX, _kind_of(on_hand_key("")), _kind_of(order_key(0))))
+)
+
+
+async def readable(store: kvstore.Client, prefix: bytes = b"") -> list[bytes]:
+    """Return `[prefix]` if the client may read all keys with this prefix. Otherwise return those of `SHOWN` that begin
+    with it and that the client may read, in order. Raises `KvError`."""
+    if await _may_read(store, prefix):
+        return [prefix]
+    below = [one for one in SHOWN if one.startswith(prefix) and one != prefix]
+    allowed = await asyncio.gather(*(_may_read(store, one) for one in below))
+    return [one for one, is_allowed in zip(below, allowed, strict=True) if is_allowed]
+
+
+async def _may_read(store: kvstore.Client, prefix: bytes) -> bool:
+    try:
+        await store.range(prefix=prefix, limit=1, keys_only=True)
+    except kvstore.Refused as refused:
+        if refused.code != "access_denied":
+            raise
+        return False
+    return True
