@@ -20,6 +20,7 @@ try:
     import kvstore
     from services.private_files import url_with_key
     from services.problems import Problem
+    from services.tools.demo.flash_sale_command import flash_sale
     from services.web.limits import Allowance
     from services.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
 except ModuleNotFoundError as missing:
@@ -571,6 +572,9 @@ def shoppers(endpoints: str, as_json: bool, **options: Any) -> None:
     from services.tools.shoppers.simulation import Options
 
     sys.exit(uvloop.run(run_shoppers(endpoints, Options(**options), as_json)))
+
+
+main.add_command(endpoints_option(flash_sale))
 
 
 def _allowance(service: str, customer_kib: int) -> Allowance | None:

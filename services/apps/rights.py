@@ -138,7 +138,9 @@ RIGHTS: Final[dict[str, Rights]] = {
 }
 
 NOT_IN_EVERY_SHOP: Final = frozenset({"seed", "redis"})
-COMMANDS: Final = dict.fromkeys(("create-staff", "encrypt", "rotate-keys", "rotate-master-key", "shoppers"), "users")
+COMMANDS: Final = dict.fromkeys(
+    ("create-staff", "encrypt", "flash-sale", "rotate-keys", "rotate-master-key", "shoppers"), "users"
+)
 
 
 def key_of(command: str) -> str:

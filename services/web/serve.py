@@ -149,7 +149,7 @@ def stopped_by_signal() -> asyncio.Event:
 async def _serve(build: BuildApp, serving: Serving) -> None:
     stop = stopped_by_signal()
     if serving.shared_port:
-        _follow_parent(asyncio.get_running_loop(), stop)
+        follow_parent(asyncio.get_running_loop(), stop)
     async with kvstore.connect(serving.endpoints) as store, clock_compared(store):
         app = build(store, serving.access_log, serving.limit)
         app[PROXIES] = Proxies(serving.trusted_proxies)
@@ -199,7 +199,7 @@ async def listening(
         await runner.cleanup()
 
 
-def _follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+def follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
     """Stop if the parent process is gone. Standard input is a pipe from it, which also ends if the parent is killed."""
 
     def on_readable() -> None:

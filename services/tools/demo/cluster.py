@@ -1,4 +1,4 @@
-"""The local cluster of the demo: finds its leader, kills the leader's process, and waits until the node is back.
+"""The local cluster of the demo: finds its leader, kills the process of a node, and waits until the node is back.
 
 `kvstore dev` writes the process ids of its nodes to `cluster.json`. Before the demo kills a process, it checks two
 things: the file belongs to the cluster that the endpoints reach, and the command line of the process is that of
@@ -7,6 +7,7 @@ kvstore. After a restart, another program may have the same process id.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from pathlib import Path
@@ -99,10 +100,31 @@ class LocalCluster:
         """Kill the leader's process with SIGKILL, and return its node. Raises `DemoFailed` or `KvError` if it killed
         nothing."""
         node = await self.leader()
+        self.kill(node)
+        return node
+
+    async def working(self, cluster: DevCluster) -> dict[str, kvstore.NodeStatus]:
+        """Return the statuses of the nodes that run, answer as a part of this cluster, and can write, by name."""
+
+        async def status_of(node: DevNode) -> kvstore.NodeStatus | None:
+            try:
+                status = await self.status(node) if _runs_kvstore(node.pid) else None
+            except kvstore.KvError:
+                return None
+            is_ours = status is not None and (status.cluster_id, status.name) == (cluster.cluster_id, node.name)
+            return status if is_ours else None
+
+        statuses = await asyncio.gather(*map(status_of, cluster.nodes))
+        return {status.name: status for status in statuses if status is not None and not status.storage_error}
+
+    def kill(self, node: DevNode) -> None:
+        """Kill the process of a node with SIGKILL. Raises `DemoFailed` if it killed nothing."""
         if node.pid is None or not _runs_kvstore(node.pid):
             raise DemoFailed(f"{self._path} says that {node.name} is process {node.pid}, but that is not kvstore")
-        os.kill(node.pid, signal.SIGKILL)
-        return node
+        try:
+            os.kill(node.pid, signal.SIGKILL)
+        except OSError as error:
+            raise DemoFailed(f"cannot kill {node.name}, process {node.pid}: {error.strerror}") from None
 
     async def caught_up(self, killed: DevNode) -> tuple[DevNode, int]:
         """Return the killed node with its new process, and the log index up to which it has caught up. Raises

@@ -57,10 +57,19 @@ class Account:
         with contextlib.suppress(Refused):  # the email is taken. The next sign-in checks that the account is ours
             await self._users.send("POST", "/v1/users", body=body, headers=self._headers, allowed=("email_taken",))
 
-    async def sign_in(self) -> None:
-        """Begin a new session."""
+    async def sign_in(self, allowed: tuple[str, ...] = ()) -> None:
+        """Begin a new session. Raises `Refused` for the problems that are `allowed`."""
         body = {"email": self.email, "password": self._password}
-        self._take(await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers))
+        self._take(await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers, allowed=allowed))
+
+    async def sign_in_or_register(self, name: str, age: int) -> None:
+        """Begin a new session. If the account does not exist, register it first. If it does, this costs only one
+        password hash, and does not count for the throttle of registrations."""
+        try:
+            await self.sign_in(allowed=("wrong_credentials",))
+        except Refused:
+            await self.register(name, age)
+            await self.sign_in()
 
     async def token(self) -> str:
         """Return an access token. Renews it if it is old."""
