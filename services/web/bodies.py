@@ -58,10 +58,9 @@ class BodyReader(Generic[B]):
     async def read(self, request: web.Request) -> B:
         """Read the body of `request`. Raises `Problem`. If the body is too large, aiohttp raises its own 413, and the
         middleware turns it into a problem."""
-        if _media_type(request) != "application/json":
+        if media_type(request) != "application/json":
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
-        if "Content-Encoding" in request.headers:  # a few compressed bytes could unpack to more than all memory
-            raise Problem("unsupported_media_type", "Send the body without Content-Encoding")
+        refuse_compressed(request)
         content = request.content
         if content.is_eof() and content.total_bytes <= BODY_BYTES_MAX:  # it has arrived together with the headers
             return self.decode(content.read_nowait())
@@ -79,7 +78,14 @@ class BodyReader(Generic[B]):
             raise Problem("malformed_json", str(error)[:_MESSAGE_CHARS_MAX]) from None
 
 
-def _media_type(request: web.Request) -> str:
+def refuse_compressed(request: web.Request) -> None:
+    """Raise `Problem` `unsupported_media_type` if the body is compressed. A few compressed bytes could unpack to more
+    than all memory."""
+    if "Content-Encoding" in request.headers:
+        raise Problem("unsupported_media_type", "Send the body without Content-Encoding")
+
+
+def media_type(request: web.Request) -> str:
     """Return the type in the header Content-Type, without its parameters. For some headers of 8 KiB, `content_type` of
     aiohttp needs a second, or fails."""
     return request.headers.get("Content-Type", "").partition(";")[0].strip().lower()

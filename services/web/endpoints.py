@@ -11,7 +11,8 @@ document (`openapi.py`):
     app.add_routes(api.routes())
 
 The arguments of a handler say what it needs. `body` is a `RequestBody`, `query` is a `Query`, and any other argument is
-the part of the path with that name. A handler returns a response, or the `Answer` to a command.
+the part of the path with that name. A handler returns a response, or the `Answer` to a command. For bodies that are
+not JSON, see `uploads.py`.
 
 A request with a wrong body or query never reaches the handler, and neither does a body or query that the endpoint does
 not take. The answer names the wrong field. If a part of the path cannot name anything, the answer is 404; if the
@@ -45,12 +46,14 @@ from services.web.bodies import BodyReader, RequestBody, field_error
 from services.web.client_addresses import client_address, counted_client, origin_of
 from services.web.limits import Allowance, Limit
 from services.web.tokens import Caller, Role, Tokens
+from services.web.uploads import Upload, UploadReader
 
 log = structlog.get_logger("services")
 
 Handler = Callable[..., Awaitable[web.StreamResponse | Answer]]
 H = TypeVar("H", bound=Handler)
-# The type of the answer's body by status: a struct, a tuple of structs if it may be any of them, or None for no body.
+# The type of the answer's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None for
+# no body.
 Answers = dict[int, Any]
 
 
@@ -87,6 +90,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
       clients may still send an expired token.
     - `signed`: the request has a signature over its body instead of a token. The handler reads the body and checks the
       signature. Such requests have no rate limit, but each one that the handler refuses counts for its address.
+    - `upload`: the body is a file, and not JSON. The handler's argument `body` gets its bytes.
     """
 
     method: str
@@ -99,6 +103,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     idempotent: bool = False
     condition: Condition = Condition.NONE
     problems: tuple[str, ...] = ()
+    upload: Upload | None = None
     # Filled from the handler's signature.
     parameters: dict[str, Any] = {}
     query: type[Query] | None = None
@@ -111,6 +116,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert self.reads_token or is_open, f"{path} needs a token to know its caller"
         assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
         assert not (self.idempotent and is_open), "an idempotency key belongs to a signed-in caller"
+        assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
+        assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
 
     @property
     def creates(self) -> bool:
@@ -133,6 +140,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
             codes.add("invalid_parameter")
         if self.body is not None:
             codes |= _WITH_BODY
+        if self.upload is not None:
+            codes |= _WITH_UPLOAD
         if self.idempotent:
             codes |= _IDEMPOTENT
         if self.condition is not Condition.NONE:
@@ -147,9 +156,8 @@ _EVERYWHERE: Final = frozenset(
      "store_full", "outcome_unknown", "contended"}
 )  # fmt: skip
 _WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired"})  # also if it needs no token
-_WITH_BODY: Final = frozenset(
-    {"malformed_json", "invalid_body", "unsupported_media_type", "body_too_large", "body_timeout"}
-)
+_WITH_UPLOAD: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
+_WITH_BODY: Final = _WITH_UPLOAD | {"malformed_json", "invalid_body"}
 _IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency_key", "idempotency_key_reused"})
 
 
@@ -289,6 +297,7 @@ class Api:
         ]
         read_query = _query_reader(declared.query) if declared.query is not None else None
         body_reader = BodyReader(declared.body) if declared.body is not None else None
+        uploads = UploadReader(declared.upload) if declared.upload is not None else None
         all_problems = declared.all_problems
         allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
         adds = allowance is not None and declared.method not in ("GET", "DELETE")
@@ -321,7 +330,9 @@ class Api:
                 body = arguments["body"] = await body_reader.read(request)
             else:
                 body = None
-                if request.can_read_body and not declared.signed:
+                if uploads is not None:
+                    arguments["body"] = await uploads.read(request)
+                elif request.can_read_body and not declared.signed:
                     raise Problem("malformed_request", "This request takes no body; send it without one")
             if needs_match and "If-Match" not in request.headers:
                 raise Problem("precondition_required", "Send If-Match with the ETag of what you read")
@@ -356,7 +367,7 @@ class Api:
                     limit.take(counted_client(request))
                 raise
 
-        return watched
+        return watched if uploads is None else uploads.around(watched)
 
     async def _caller(self, request: web.Request) -> Caller:
         try:
@@ -398,11 +409,12 @@ def _with_signature(declared: Endpoint) -> Endpoint:
     in_path = _IN_PATH.findall(declared.path)
     assert set(names) - {"body", "query"} == set(in_path), f"{declared.path} does not fit {names}"
     assert inspect.getdoc(declared.handler), f"{declared.method} {declared.path} has no description"
+    assert (hints.get("body") is bytes) == (declared.upload is not None), f"{declared.path}: an upload is `body: bytes`"
     return msgspec.structs.replace(
         declared,
         parameters={name: hints[name] for name in in_path},
         query=hints.get("query"),
-        body=hints.get("body"),
+        body=hints.get("body") if declared.upload is None else None,
     )
 
 

@@ -26,14 +26,19 @@ def etag(*revisions: int) -> str:
     return f'"{"-".join(map(str, revisions))}"'
 
 
+def client_has(request: web.Request, tag: str) -> bool:
+    """Return whether the client of a read says that it has the version with this ETag."""
+    known = request.headers.get("If-None-Match")
+    # For reads, RFC 9110 ignores whether a tag is weak.
+    return known is not None and (
+        known.strip() == "*" or tag in [part.strip().removeprefix("W/") for part in known.split(",")]
+    )
+
+
 def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.Response:
     """Return `body` with its ETag, or 304 if the client has this version already."""
     tag = etag(*revisions)
-    known = request.headers.get("If-None-Match")
-    # For reads, RFC 9110 ignores whether a tag is weak.
-    if known is not None and (
-        known.strip() == "*" or tag in [part.strip().removeprefix("W/") for part in known.split(",")]
-    ):
+    if client_has(request, tag):
         response = web.Response(status=304)
     else:
         response = web.Response(body=body, content_type="application/json")

@@ -17,6 +17,7 @@ from services.problems import PROBLEMS, ProblemBody
 from services.web.endpoints import Access, Api, Bound, Condition, Endpoint, EventStream
 from services.web.etags import IF_MATCH_PATTERN
 from services.web.openapi_links import links_of
+from services.web.uploads import ANY_BYTES, Media
 
 _REF: Final = "#/components/schemas/{name}"
 _JSON: Final = "application/json"
@@ -123,8 +124,10 @@ class _Schemas:
 
 
 def _kinds(answer: Any) -> tuple[Any, ...]:
-    """Return the types that the answer's body may have."""
-    return answer if isinstance(answer, tuple) else () if answer in (None, EventStream) else (answer,)
+    """Return the types that the answer's body may have, if it is JSON."""
+    if answer in (None, EventStream) or isinstance(answer, Media):
+        return ()
+    return answer if isinstance(answer, tuple) else (answer,)
 
 
 def _portable(schema: Any) -> Any:
@@ -164,6 +167,12 @@ def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
         operation["description"] = text
     if declared.body is not None:
         operation["requestBody"] = {"required": True, "content": {_JSON: {"schema": schemas.of(declared.body)}}}
+    elif declared.upload is not None:
+        operation["requestBody"] = {
+            "required": True,
+            "description": f"The file itself, with at most {declared.upload.bytes_max} bytes.",
+            "content": {name: {"schema": _FILE} for name in (*declared.upload.media_types, ANY_BYTES)},
+        }
     return operation
 
 
@@ -244,6 +253,8 @@ def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
                 response["links"] = links
         elif kind is EventStream:
             response["content"] = {"text/event-stream": {"schema": _EVENTS}}
+        elif isinstance(kind, Media):
+            response["content"] = {kind.media_type: {"schema": _FILE}}
         responses[str(status)] = response
     by_status: dict[int, list[str]] = {}
     for code in sorted(declared.all_problems):
@@ -292,6 +303,7 @@ def _header(description: str, schema: dict[str, Any], *, required: bool = False)
 
 
 _TEXT: Final[dict[str, Any]] = {"type": "string"}
+_FILE: Final = {"type": "string", "format": "binary"}  # with this, Swagger UI offers to choose a file
 # Tools disagree whether this schema is for the whole stream or for one event. So it only has a description.
 _EVENTS: Final = {"description": "Server-sent events, until the client leaves. The endpoint's description has details."}
 _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
