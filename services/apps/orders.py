@@ -20,10 +20,12 @@ import kvstore
 from services.apps.customer_keys import beside, keys_checked
 from services.carts.api import CartApi
 from services.carts.carts import Carts
-from services.catalogue.api import ProductApi, StockApi
+from services.catalogue.api import CategoryApi, PictureApi, ProductApi, StockApi
 from services.catalogue.catalogue import Catalogue
+from services.catalogue.categories import Categories
 from services.catalogue.indexes import reindex
 from services.catalogue.limits import Limits
+from services.catalogue.pictures import Pictures
 from services.catalogue.search import ProductSearch
 from services.orders.api_fulfilment import FulfilmentEndpoints
 from services.orders.api_notes import NoteEndpoints
@@ -79,7 +81,10 @@ def create_app(
         limit,
         settings.allowance,
     )
-    api.add(ProductApi(catalogue, ProductSearch(store)), tag="Products")
+    pictures = Pictures(store, catalogue)
+    api.add(ProductApi(catalogue, ProductSearch(store), pictures), tag="Products")
+    api.add(PictureApi(pictures), tag="Products")
+    api.add(CategoryApi(Categories(store, catalogue)), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
     api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens)), tag="Orders")

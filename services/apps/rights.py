@@ -27,7 +27,7 @@ from msgspec import Struct
 
 from services.carts.carts import active_carts_of, cart_key, carts_of
 from services.catalogue.indexes import CATEGORIES, SKUS, WORDS
-from services.catalogue.records import PRODUCTS, on_hand_key
+from services.catalogue.records import PICTURES, PRODUCTS, on_hand_key
 from services.orders.reconciliation_rounds import BEGUN
 from services.orders.records import (
     ADDRESSES,
@@ -85,7 +85,7 @@ def _rights(both: Prefixes, *, read: Prefixes = frozenset(), write: Prefixes = f
     return Rights(both | read, both | write)
 
 
-_PRODUCTS: Final = _kinds(PRODUCTS, CATEGORIES, WORDS, SKUS)
+_PRODUCTS: Final = _kinds(PRODUCTS, CATEGORIES, WORDS, SKUS, PICTURES)
 _STOCK: Final = _kinds(on_hand_key(""))
 _CARTS: Final = _kinds(cart_key(0), carts_of(0), active_carts_of(0))
 _ORDERS: Final = _kinds(

@@ -1,4 +1,4 @@
-"""Endpoints of products and of their stock."""
+"""Endpoints of products, and of their pictures, categories and stock."""
 
 from __future__ import annotations
 
@@ -9,21 +9,30 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from services.catalogue.catalogue import AdjustmentBody, Catalogue, StoredProduct, no_product
-from services.catalogue.records import QUANTITY_MAX, Product, Sku
+from services.catalogue.catalogue import AdjustmentBody, Catalogue, StockLevel, StoredProduct, no_product
+from services.catalogue.categories import Categories
+from services.catalogue.pictures import PICTURE_BYTES_MAX, Pictures
+from services.catalogue.records import QUANTITY_MAX, SKU_PATTERN, Product, Sku
+from services.catalogue.resizing import Size
 from services.catalogue.search import Currency, Price, ProductSearch, ProductsQuery
 from services.payments.currencies import MINOR_DIGITS
-from services.problems import field_problem
+from services.problems import Problem, field_problem
 from services.store.commands import Answer
 from services.store.ids import Timestamp, now_ms, timestamp
 from services.store.records import body_of, encode
 from services.web.answers import json_response
 from services.web.bodies import Name, RequestBody, Text
-from services.web.endpoints import Access, Call, Condition, get, post, put
-from services.web.etags import check_match, etag, tagged_response
+from services.web.endpoints import Access, Call, Condition, Query, delete, get, post, put
+from services.web.etags import check_match, client_has, etag, tagged_response
 from services.web.paging import Page, PageQuery
+from services.web.uploads import Media, Upload
 
 DELTA_MAX: Final = 1_000_000_000
+SKUS_MAX: Final = 100  # the largest page of products. The longest SKUs then still fit into a request line of 8 KB
+
+_ONE_SKU: Final = SKU_PATTERN.removeprefix(r"\A").removesuffix(r"\Z")
+_WEBP: Final = "image/webp"
+_FOR_EVER: Final = "public, max-age=31536000, immutable"  # a year: caches need not keep anything longer
 
 # A page or two of text in lines; it may be empty. (Before you raise the limit, see `search.py`: a list reads many
 # products at a time.)
@@ -66,8 +75,26 @@ class AdjustmentInput(RequestBody, frozen=True):
     reason: Annotated[Text, Meta(examples=["delivery"])]
 
 
+class PictureQuery(Query, frozen=True):
+    v: Annotated[
+        str, Meta(max_length=64, description="The `picture` of the product. With it, caches keep the file.")
+    ] = ""
+
+
+class StockQuery(Query, frozen=True):
+    skus: Annotated[
+        str,
+        Meta(
+            pattern=rf"\A({_ONE_SKU}(,{_ONE_SKU}){{0,{SKUS_MAX - 1}}})?\Z",
+            description=f"At most {SKUS_MAX} SKUs with commas between them, with the capitals of the list of products.",
+            examples=["mug-blue,tray"],
+        ),
+    ]
+
+
 class ProductBody(Struct, frozen=True, omit_defaults=True):
-    """A product. If there is no `customer_limit`, the general limits of the shop apply."""
+    """A product. If there is no `customer_limit`, the general limits of the shop apply. If the product has a picture,
+    `picture` is a short hash of it."""
 
     sku: str
     name: str
@@ -79,6 +106,13 @@ class ProductBody(Struct, frozen=True, omit_defaults=True):
     created_at: Timestamp
     updated_at: Timestamp
     customer_limit: int = 0
+    picture: str = ""
+
+
+class CategoryBody(Struct, frozen=True):
+    """A category. `name` is the `category` of its products."""
+
+    name: str
 
 
 class StockBody(Struct, frozen=True):
@@ -99,9 +133,10 @@ class AvailabilityBody(Struct, frozen=True):
 
 
 class ProductApi:
-    def __init__(self, catalogue: Catalogue, search: ProductSearch) -> None:
+    def __init__(self, catalogue: Catalogue, search: ProductSearch, pictures: Pictures) -> None:
         self._catalogue = catalogue
         self._search = search
+        self._pictures = pictures
 
     @get("/v1/products", {200: Page[ProductBody]})
     async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
@@ -112,7 +147,8 @@ class ProductApi:
         `next_cursor`.
         """
         page = await self._search.page(query, is_staff=_is_staff(call))
-        return json_response(encode(page.showing(map(product_body, page.data))))
+        pictures = await self._pictures.hashes(product.sku for product in page.data)
+        return json_response(encode(page.showing(map(product_body, page.data, pictures))))
 
     @put("/v1/products/{sku}", {200: ProductBody, 201: ProductBody}, access=Access.STAFF, condition=Condition.OFFERED)
     async def put_product(self, call: Call, sku: Sku, body: ProductInput) -> web.Response:
@@ -120,13 +156,14 @@ class ProductApi:
 
         Fields that are left out get their default values. A product cannot be deleted, because orders refer to it. To
         archive it, set `is_active` to false. A SKU is the same in capitals and small letters: `Mug-1` and `mug-1` are
-        one product. It is shown as it was typed first.
+        one product. It is shown as it was typed first. The product keeps its picture.
         """
         check = partial(check_match, call.request)
-        stored, created = await self._catalogue.put(product_of(sku, body, now_ms()), check, call.staff)
-        response = json_response(encode(product_body(stored.product)), 201 if created else 200)
+        written = await self._catalogue.put(product_of(sku, body, now_ms()), check, call.staff)
+        stored = written.stored
+        response = json_response(encode(product_body(stored.product, written.picture)), 201 if written.is_new else 200)
         response.headers["ETag"] = etag(stored.revision)
-        if created:
+        if written.is_new:
             response.headers["Location"] = f"/v1/products/{stored.product.sku}"
         return response
 
@@ -137,7 +174,67 @@ class ProductApi:
         Only staff can read an archived product.
         """
         stored = await _visible(self._catalogue, call, sku)
-        return tagged_response(call.request, encode(product_body(stored.product)), stored.revision)
+        # The picture is read second. Otherwise a client could keep an old picture under the newest ETag.
+        (picture,) = await self._pictures.hashes([stored.product.sku])
+        return tagged_response(call.request, encode(product_body(stored.product, picture)), stored.revision)
+
+
+class PictureApi:
+    def __init__(self, pictures: Pictures) -> None:
+        self._pictures = pictures
+
+    @put(
+        "/v1/products/{sku}/picture",
+        {200: ProductBody},
+        access=Access.STAFF,
+        upload=Upload(("image/jpeg", "image/png", _WEBP), PICTURE_BYTES_MAX),
+        problems=("invalid_picture",),
+    )
+    async def put_picture(self, call: Call, sku: Sku, body: bytes) -> web.Response:
+        """Set the picture of a product
+
+        The body is a JPEG, PNG or WebP file with at most 25 million pixels. The shop keeps only its pixels, in two
+        sizes. Transparent parts become white. Of an animation, the first frame is kept. The product gets a new ETag.
+        """
+        product, picture = await self._pictures.put(sku, body, call.staff)
+        return json_response(encode(product_body(product, picture)))
+
+    @delete("/v1/products/{sku}/picture", {200: ProductBody}, access=Access.STAFF)
+    async def delete_picture(self, call: Call, sku: Sku) -> web.Response:
+        """Remove the picture of a product"""
+        return json_response(encode(product_body(await self._pictures.delete(sku, call.staff), "")))
+
+    @get("/v1/products/{sku}/picture/{size}", {200: Media(_WEBP), 304: None})
+    async def read_picture(self, call: Call, sku: Sku, size: Size, query: PictureQuery) -> web.Response:
+        """Read the picture of a product
+
+        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. The answer is always the present picture. If
+        `v` is its hash, caches may keep the answer for a year. Only staff can read the picture of an archived product.
+        """
+        shown = await self._pictures.shown(sku)
+        if shown is None or not (shown.is_active or _is_staff(call)):
+            raise Problem("not_found", f"There is no picture of a product {sku!r}")
+        caching = "private, no-cache" if not shown.is_active else _FOR_EVER if query.v == shown.hash else "no-cache"
+        headers = {"ETag": etag(shown.revision), "Cache-Control": caching}
+        if client_has(call.request, headers["ETag"]):
+            return web.Response(status=304, headers=headers)
+        return web.Response(body=await self._pictures.file(shown, size), content_type=_WEBP, headers=headers)
+
+
+class CategoryApi:
+    def __init__(self, categories: Categories) -> None:
+        self._categories = categories
+
+    @get("/v1/categories", {200: Page[CategoryBody]})
+    async def list_categories(self, call: Call, query: PageQuery) -> web.Response:
+        """List the categories
+
+        Each page is sorted by name. Customers see the categories that have an active product. A change may take 5
+        seconds to show. If thousands of products are archived, a page may have fewer categories than `limit`, though
+        more follow. Continue while there is a `next_cursor`.
+        """
+        page = await self._categories.page(query, is_staff=_is_staff(call))
+        return json_response(encode(page.showing(map(CategoryBody, page.data))))
 
 
 class StockApi:
@@ -169,10 +266,20 @@ class StockApi:
         level = await self._catalogue.stock(sku)
         if level is None or not (level.is_active or is_staff):
             raise no_product(sku)
-        if is_staff:
-            body = encode(StockBody(sku, level.on_hand, level.reserved, level.allocated))
-            return tagged_response(call.request, body, *level.revisions)
-        return tagged_response(call.request, encode(AvailabilityBody(sku, level.on_hand)), level.revisions[0])
+        revisions = level.revisions if is_staff else level.revisions[:1]
+        return tagged_response(call.request, encode(_stock_body(sku, level, is_staff)), *revisions)
+
+    @get("/v1/stock", {200: (list[StockBody], list[AvailabilityBody])})
+    async def list_stock(self, call: Call, query: StockQuery) -> web.Response:
+        """Read the stock of several products
+
+        The list has the order of `skus`, and each product once. It leaves out unknown SKUs. For customers, it also
+        leaves out archived products.
+        """
+        is_staff = _is_staff(call)
+        levels = await self._catalogue.stocks(query.skus.split(",") if query.skus else ())
+        shown = [_stock_body(sku, level, is_staff) for sku, level in levels.items() if level.is_active or is_staff]
+        return json_response(encode(shown))
 
     @get("/v1/products/{sku}/stock/adjustments", {200: Page[AdjustmentBody]}, access=Access.STAFF)
     async def list_adjustments(self, call: Call, sku: Sku, query: PageQuery) -> web.Response:
@@ -191,8 +298,16 @@ def product_of(sku: str, given: ProductInput, at_ms: int) -> Product:
     return Product(updated_ms=at_ms, created_ms=at_ms, sku=sku, **msgspec.structs.asdict(given))
 
 
-def product_body(product: Product) -> ProductBody:
-    return body_of(ProductBody, product, created_at=timestamp(product.created_ms or product.updated_ms))
+def product_body(product: Product, picture: str) -> ProductBody:
+    return body_of(
+        ProductBody, product, created_at=timestamp(product.created_ms or product.updated_ms), picture=picture
+    )
+
+
+def _stock_body(sku: str, level: StockLevel, is_staff: bool) -> StockBody | AvailabilityBody:
+    if is_staff:
+        return StockBody(sku, level.on_hand, level.reserved, level.allocated)
+    return AvailabilityBody(sku, level.on_hand)
 
 
 async def _visible(catalogue: Catalogue, call: Call, sku: str) -> StoredProduct:

@@ -31,7 +31,9 @@ from services.catalogue.records import (
     allocated_key,
     decode_adjustment,
     decode_product,
+    hash_in,
     on_hand_key,
+    picture_hash_key,
     product_key,
     reserved_key,
 )
@@ -45,7 +47,7 @@ from services.web.paging import Page, PageQuery, page_of
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; fewer products than that are bought often
 # An attempt fails only if somebody else changed the same product. If 16 fail in a row, something writes it in a loop.
-_PUT_ATTEMPTS: Final = 16
+PUT_ATTEMPTS: Final = 16
 # The fields whose changes are in the audit log.
 _RECORDED: Final = ("name", "price", "currency", "description", "category", "is_active", "customer_limit", "changed_by")
 
@@ -87,8 +89,16 @@ class StockLevel(Struct, frozen=True):
     revisions: tuple[int, ...]
 
 
+class Written(Struct, frozen=True):
+    """A product that was just written, whether it is new, and the hash of its picture if it has one."""
+
+    stored: StoredProduct
+    is_new: bool
+    picture: str
+
+
 class Catalogue:
-    """One per process."""
+    """One per process. `changes` counts how often the process has tried to write a product."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -96,18 +106,19 @@ class Catalogue:
         self._cached: dict[str, StoredProduct] = {}
         self._spellings: dict[str, str] = {}
         self._ids = Ids()
+        self.changes = 0
 
     # --- products -----------------------------------------------------------------------------------------------------
 
-    async def put(self, product: Product, check: Callable[[int], None], by: StaffRequest) -> tuple[StoredProduct, bool]:
-        """Create or replace a product and its index entries. Return it, and whether it is new.
+    async def put(self, product: Product, check: Callable[[int], None], by: StaffRequest) -> Written:
+        """Create or replace a product and its index entries. It keeps its picture.
 
         `check` is called with the revision of the present record, or 0 if there is none. It may raise, and only this
         revision is replaced. The SKU keeps the spelling in which it was typed first, and the product keeps its time of
         creation. Raises `Problem`: `invalid_body`, `contended`, `invalid_token`."""
         found: kvstore.Record | None = None
         product = msgspec.structs.replace(product, changed_by=by.user_id)
-        for _ in range(_PUT_ATTEMPTS):
+        for _ in range(PUT_ATTEMPTS):
             if found is None:  # the SKU may exist with other capitals, perhaps only since the last attempt
                 product = msgspec.structs.replace(product, sku=await self.canonical_sku(product.sku))
                 found = await self._store.get(product_key(product.sku))
@@ -121,13 +132,18 @@ class Catalogue:
             if before is not None:
                 product = msgspec.structs.replace(product, created_ms=before.created_ms or before.updated_ms)
             else:
-                compare += _no_other_spelling(product.sku)
+                # The key of this spelling may be in the index: it is left there if somebody deletes a product by hand.
+                compare += no_other_key(spellings_of(product.sku), product.sku)
             was, now_is = difference(before, product, _RECORDED)
-            entry = await self._audit.puts_by(by, Change(target=_target(product.sku), before=was, after=now_is))
-            operations = [*product_operations(product, before), *entry]
-            result = await self._store.txn(compare, operations, [by.session, kvstore.Range(key)])
+            entry = await self._audit.puts_by(by, Change(target=target_of(product.sku), before=was, after=now_is))
+            operations = [*product_operations(product, before), *entry, kvstore.Range(picture_hash_key(product.sku))]
+            try:
+                result = await self._store.txn(compare, operations, [by.session, kvstore.Range(key)])
+            finally:  # a write without an answer may also have taken effect
+                self.changes += 1
             if result.succeeded:
-                return self._keep(product, result.revision), before is None
+                picture = hash_in(record_of(result.ranges[0]))
+                return Written(self._keep(product, result.revision), before is None, picture)
             session, newer = result.ranges
             by.check(session)
             found = record_of(newer)
@@ -213,14 +229,20 @@ class Catalogue:
 
     async def stock(self, sku: str) -> StockLevel | None:
         """Return the stock of a product, or None if there is no such product."""
-        keys = (product_key(sku), on_hand_key(sku), reserved_key(sku), allocated_key(sku))
-        product, *numbers = await read_keys(self._store, keys)
-        if product is None:
-            return None
-        on_hand, reserved, allocated = (int(number.value) if number else 0 for number in numbers)
-        is_active = decode_product(product.value).is_active
-        revisions = tuple(map(revision_of, numbers))
-        return StockLevel(on_hand, reserved, allocated, is_active, revisions)
+        return (await self.stocks([sku])).get(sku)
+
+    async def stocks(self, skus: Sequence[str]) -> dict[str, StockLevel]:
+        """Return the stock of those products that exist, by SKU and in the given order. It is one read of the store."""
+        kinds = (product_key, on_hand_key, reserved_key, allocated_key)
+        records = await read_keys(self._store, (key_of(sku) for sku in skus for key_of in kinds))
+        levels = {}
+        for at, sku in enumerate(skus):
+            product, *numbers = records[at * len(kinds) : (at + 1) * len(kinds)]
+            if product is not None:
+                on_hand, reserved, allocated = (int(number.value) if number else 0 for number in numbers)
+                is_active = decode_product(product.value).is_active
+                levels[sku] = StockLevel(on_hand, reserved, allocated, is_active, tuple(map(revision_of, numbers)))
+        return levels
 
     async def adjust(self, command: Command, sku: str, delta: int, reason: str, user_id: int) -> Answer:
         """Add `delta` to the stock on hand, and write down why. Raises `Problem`: `not_found`, `insufficient_stock`,
@@ -245,7 +267,7 @@ class Catalogue:
                 success=adjustment_operations(adjustment),
                 reads=[kvstore.Range(key)],
                 refused=refused,
-                change=Change(target=_target(sku), after={"adjustment": adjustment.id, "delta": delta}),
+                change=Change(target=target_of(sku), after={"adjustment": adjustment.id, "delta": delta}),
             )
 
         return await command.run(self._store, prepare)
@@ -259,15 +281,13 @@ class Catalogue:
         return page.showing(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
 
 
-def _target(sku: str) -> str:
+def target_of(sku: str) -> str:
     """Return the name of a product in the audit log."""
     return f"products/{sku}"
 
 
-def _no_other_spelling(sku: str) -> list[kvstore.Compare]:
-    """Return comparisons that hold if no other product has this SKU with other capitals. The key of `sku` itself may be
-    in the index: it is left there if somebody deletes a product by hand."""
-    start = spellings_of(sku)
+def no_other_key(start: bytes, sku: str) -> list[kvstore.Compare]:
+    """Return comparisons that hold if no key begins with `start`, except perhaps the key `start + sku`."""
     own = start + sku.encode()
     ranges = ((start, own), (own + b"\0", kvstore.prefix_end(start)))
     return [kvstore.Compare(one, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end) for one, end in ranges]

@@ -4,6 +4,7 @@
 |---|---|
 | `product/{sku}` | `Product` |
 | `product-category/…`, `product-word/…`, `sku/…` | nothing: the indexes of products; see `indexes.py` |
+| `picture/…` | the pictures of products; see `pictures.py` |
 | `stock/{sku}/on_hand` | an integer: pieces that can be sold |
 | `stock/{sku}/reserved` | an integer: pieces of orders that are not paid yet |
 | `stock/{sku}/allocated` | an integer: pieces of paid orders that are not shipped yet |
@@ -19,6 +20,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+import kvstore
 from services.store.ids import ID_MAX
 
 SKU_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
@@ -37,6 +39,7 @@ STOCK_MAX: Final = 2**53 - 1
 
 
 PRODUCTS: Final = b"product/"
+PICTURES: Final = b"picture/"
 
 
 class Product(Struct, frozen=True, tag_field="v", tag=1):
@@ -84,6 +87,15 @@ decode_adjustment = msgspec.json.Decoder(Adjustment).decode
 
 def product_key(sku: str) -> bytes:
     return PRODUCTS + sku.encode()
+
+
+def picture_hash_key(sku: str) -> bytes:
+    return PICTURES + b"product/" + sku.encode()
+
+
+def hash_in(record: kvstore.Record | None) -> str:
+    """Return the hash in the record at a `picture_hash_key`, or an empty text if there is no record."""
+    return record.value.decode() if record is not None else ""
 
 
 def on_hand_key(sku: str) -> bytes:

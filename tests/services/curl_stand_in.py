@@ -19,18 +19,22 @@ def main() -> None:
     parser.add_argument("-H", dest="headers", action="append", default=[])
     parser.add_argument("-d", dest="form")
     parser.add_argument("--json")
+    parser.add_argument("--data-binary")
     parser.add_argument("--oauth2-bearer")
     parser.add_argument("-i", action="store_true")
     parser.add_argument("-N", action="store_true")
     options = parser.parse_args()
     headers = {"Accept": "*/*", "User-Agent": "curl/stand-in"}
-    body: str | None = None
+    body: str | bytes | None = None
     if options.json is not None:
         body, kind = options.json, "application/json"
         headers |= {"Content-Type": kind, "Accept": kind}
     elif options.form is not None:
         body = options.form
         headers["Content-Type"] = "application/x-www-form-urlencoded"
+    elif options.data_binary is not None:
+        with open(options.data_binary.removeprefix("@"), "rb") as file:
+            body = file.read()
     if options.oauth2_bearer is not None:
         headers["Authorization"] = f"Bearer {options.oauth2_bearer}"
     for header in options.headers:

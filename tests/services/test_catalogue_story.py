@@ -71,7 +71,7 @@ async def test_refusals_name_their_field_and_change_no_stock(
 
         story.title("Other requests win every race")
         monkeypatch.setattr(commands, "_ATTEMPTS_MAX", 0)
-        monkeypatch.setattr(catalogue, "_PUT_ATTEMPTS", 0)
+        monkeypatch.setattr(catalogue, "PUT_ATTEMPTS", 0)
         await order({"cup": 1})
         await send("PUT", "products/cup", name="A cup", price=11, currency="EUR")
     story.check("catalogue")

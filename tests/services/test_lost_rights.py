@@ -13,10 +13,11 @@ from services.web.endpoints import Access, Api, Endpoint, EventStream
 from services.web.tokens import Role
 from tests.services.shop import Person, Shop, problem
 from tests.services.test_administration import block, give
+from tests.services.test_pictures import RED, plain, saved
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 # Changes that are not commands. All others are guarded by `commands.py`.
-GUARDED_ALONE = {"put_product", "change_role", "block", "unblock", "end_sessions_of"}
+GUARDED_ALONE = {"put_product", "put_picture", "delete_picture", "change_role", "block", "unblock", "end_sessions_of"}
 
 
 @pytest.fixture
@@ -54,6 +55,8 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await users.get(f"/user/{ada.id}", headers=mine),
         await users.get("/v1/audit", headers=mine),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
+        await orders.put("/v1/products/cup/picture", data=saved(plain(RED)), headers=mine),
+        await orders.delete("/v1/products/cup/picture", headers=mine),
         await orders.post("/v1/products/cup/stock", json={"delta": 1, "reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/attended", headers=mallory.once()),
