@@ -475,10 +475,10 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
 @click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same data.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a summary, as one JSON object.")
 def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
-    """Load test data: a catalogue and customers.
+    """Load test data: a catalogue with pictures, and customers.
 
-    Existing products and accounts stay as they are. So you can run the command again, for example after an interrupted
-    run.
+    Existing products and accounts stay as they are. Only if one of these products has no picture, it gets one. So you
+    can run the command again, for example after an interrupted run.
 
     All these customers have the password in SEED_PASSWORD. They share one, because hashing a password is slow on
     purpose. If it is not set, the command makes one, keeps it in data/secrets, and prints it.

@@ -29,6 +29,7 @@ from services.store.ids import now_ms
 from services.store.sessions import session_key
 from services.tools.audit.run import Report, audit
 from services.tools.sandbox_psp.process import sandbox
+from services.tools.seed.drawings import picture_for
 from services.users.mailers import FileMailer
 from services.users.records import Session, encode
 from services.users.service import Settings, create_staff
@@ -155,7 +156,7 @@ class FuzzedShop:
         await create_staff(store, _EMAIL, _PASSWORD, "Ada", 36, Role.CUSTOMER, replace=False)
 
     async def _fill(self) -> None:
-        """Create products in stock, carts, and orders of the customer, some in each state that
+        """Create products in stock, a picture, carts, and orders of the customer, some in each state that
         fuzzing would seldom reach."""
         async with aiohttp.ClientSession(self.url("orders")) as session:
             for sku in _SKUS:
@@ -163,6 +164,9 @@ class FuzzedShop:
                 async with session.put(f"/v1/products/{sku}", json=product, headers=self.headers("staff")) as answer:
                     assert answer.status == 201, await answer.text()
                 await self._post(session, "staff", f"/v1/products/{sku}/stock", delta=1_000_000, reason="received")
+            path, picture = f"/v1/products/{_SKUS[0]}/picture", picture_for("A blue mug")
+            async with session.put(path, data=picture, headers=self.headers("staff")) as answer:
+                assert answer.status == 200, await answer.text()
             orders = [await self._order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
             carts = [(await self._post(session, "customer", "/v1/carts"))["id"] for _ in range(2)]
         self.known["orders"] = {"id": [*orders, *carts], "sku": [*_SKUS], "attempt": [1], "number": [1]}

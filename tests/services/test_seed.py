@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import itertools
 import json
 from pathlib import Path
 
@@ -13,9 +14,12 @@ import pytest
 import kvstore
 from services.catalogue.indexes import index_keys
 from services.catalogue.records import decode_adjustment, decode_product, product_key
+from services.catalogue.resizing import picture_of_upload
 from services.problems import Problem
 from services.tools.seed.assortment import CATEGORIES
-from services.tools.seed.load import can_sign_in, load_products, load_users
+from services.tools.seed.drawings import SHAPES, draw, motif_of, picture_for
+from services.tools.seed.load import can_sign_in, load_pictures, load_products, load_users, wanted_picture
+from services.tools.seed.outlines import polygons_of
 from services.tools.seed.people import user
 from services.tools.seed.products import product
 from services.users.addresses import checked_address
@@ -25,6 +29,7 @@ from tests.cluster.harness import ClusterProcesses
 from tests.services.indexes import check_indexes
 from tests.services.processes import command
 from tests.services.shop import Shop
+from tests.services.test_pictures import RED, give
 
 PASSWORD = "walk-the-shop-42"
 
@@ -88,6 +93,31 @@ def test_the_seed_makes_different_people() -> None:
             checked_address(address)
 
 
+def test_each_thing_has_a_drawing() -> None:
+    for thing in (thing for category in CATEGORIES for thing in category.things):
+        assert motif_of(thing.noun, 0).drawing != SHAPES["parcel"], thing.noun
+    inks = {polygon.ink for drawing in set(SHAPES.values()) for polygon in polygons_of(drawing)}
+    draw(motif_of("A cup", 0)._replace(drawing=";".join(f"{ink} dot 0 0 1" for ink in inks)))  # each ink has a colour
+
+
+def test_the_name_decides_the_picture() -> None:
+    for name, shape in (
+        ("A cup", "mug"),
+        ("Egg Cup", "egg cup"),
+        ("French Press, 1 cup", "french press"),
+        ("杯", "parcel"),
+    ):
+        assert motif_of(name, 0).drawing == SHAPES[shape]
+    assert motif_of("Copper Cup, sea blue", 1) == motif_of("A blue mug", 2) != motif_of("A red mug", 2)
+    assert picture_for("A cup") == picture_for("A cup")
+    assert picture_of_upload(picture_for("A cup")).files
+
+
+def test_neighbours_in_a_small_shop_look_different() -> None:
+    by_sku = sorted((sku, motif) for motif, sku in (wanted_picture(1, number) for number in range(1, 97)))
+    assert all(one != other for (_, one), (_, other) in itertools.pairwise(by_sku))
+
+
 # --- loading the data -------------------------------------------------------------------------------------------------
 
 
@@ -116,6 +146,22 @@ async def test_products_are_as_the_service_would_have_written_them(store: kvstor
         listed = (await (await shop.orders.get(path, headers=staff.headers)).json())["data"]
         assert [(one["delta"], one["reason"]) for one in listed] == list(wanted.stock)[::-1]
         assert {one["user_id"] for one in listed} == {0}
+
+
+async def test_only_products_without_a_picture_get_one(store: kvstore.Client) -> None:
+    await load_products(store, 1, 4, ignore)
+    async with Shop(store, with_users=False) as shop:
+        staff = await shop.staff()
+        own = await give(shop, staff, RED, product(1, 2).sku)
+        loadings = await asyncio.gather(*(load_pictures(store, 1, 5, ignore) for _ in range(2)))
+        assert sum(loading.created for loading in loadings) == 3
+        listed = (await (await shop.orders.get("/v1/products", headers=staff.headers)).json())["data"]
+        pictures = {one["sku"]: one["picture"] for one in listed}
+        assert pictures[product(1, 2).sku] == own
+        assert len(set(pictures.values())) == 4
+        for sku in pictures:
+            assert (await shop.orders.get(f"/v1/products/{sku}/picture/large", headers=staff.headers)).status == 200
+    assert (await load_pictures(store, 1, 5, ignore)).created == 0
 
 
 async def test_users_sign_in_and_have_their_addresses(shop: Shop) -> None:
@@ -183,16 +229,18 @@ async def test_a_password_that_is_too_weak_is_refused(store: kvstore.Client, pas
 
 async def test_the_command(tmp_path: Path) -> None:
     async with ClusterProcesses(tmp_path, nodes=1) as cluster:
-        arguments = ("seed", "--endpoints", cluster.endpoints, "--products", "40", "--users", "10")
+        arguments = ("seed", "--endpoints", cluster.endpoints, "--products", "12", "--users", "10")
         code, out = await command(*arguments, "--json")
         assert code == 0, out
         first = json.loads(out)
-        assert (first["products_created"], first["products_existing"]) == (40, 0)
+        assert (first["products_created"], first["products_existing"]) == (12, 0)
         assert (first["users_created"], first["users_existing"]) == (10, 0)
+        async with cluster.client() as store:
+            assert len(await keys(store, b"picture/product/")) == 12
         assert (first["email"], first["password"]) == (user(1, 1, PASSWORD).account.email, PASSWORD)
         code, out = await command(*arguments)
         assert code == 0, out
-        assert "0 new products (40 existed), 0 new users (10 existed)" in out
+        assert "0 new products (12 existed), 0 new users (10 existed)" in out
         assert f'{{"email":"{first["email"]}","password":"{PASSWORD}"}}' in out
         code, out = await command(*arguments, SEED_PASSWORD="one of their own")
         assert code == 0, out

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
-from services.tools.seed.load import can_sign_in, load_products, load_users
+from services.tools.seed.load import can_sign_in, load_pictures, load_products, load_users
 from services.tools.seed.people import user
 
 
@@ -35,9 +35,11 @@ async def run_seed(endpoints: str, products: int, users: int, seed: int, passwor
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with kvstore.connect(endpoints) as store:
         with Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal) as bar:
-            shown = bar.add_task("products", total=products), bar.add_task("users", total=users)
+            totals = {"products": products, "pictures": products, "users": users}
+            shown = [bar.add_task(name, total=total) for name, total in totals.items()]
             catalogue = await load_products(store, seed, products, lambda count: bar.advance(shown[0], count))
-            people = await load_users(store, seed, users, password, lambda count: bar.advance(shown[1], count))
+            await load_pictures(store, seed, products, lambda count: bar.advance(shown[1], count))
+            people = await load_users(store, seed, users, password, lambda count: bar.advance(shown[2], count))
         email = user(seed, 1, password).account.email if users else None
         if email is not None and not await can_sign_in(store, email, password):
             email = None

@@ -4,7 +4,8 @@ The services' own functions make the records (`product_operations`, `adjustment_
 also have index entries, and entries in the audit log.
 
 Existing products and accounts stay as they are. A product is written together with its stock, and an account together
-with its addresses. So after an interrupted run, the next one adds what is missing.
+with its addresses. So after an interrupted run, the next one adds what is missing. Pictures come in a second pass, for
+the products that have none.
 
 All accounts have the same password and the same hash. Hashing takes 25 ms on purpose, which would be a minute for 2,000
 accounts.
@@ -24,12 +25,16 @@ import kvstore
 from services.catalogue.api import product_of
 from services.catalogue.catalogue import adjustment_operations
 from services.catalogue.indexes import product_operations
-from services.catalogue.records import Adjustment, product_key
+from services.catalogue.pictures import file_operations, showing_operations
+from services.catalogue.records import Adjustment, picture_hash_key, product_key
+from services.catalogue.resizing import Picture, picture_of
 from services.problems import Problem
 from services.store.audit_log import AuditLog
 from services.store.ids import Ids, now_ms
 from services.store.personal_data import personal_data
 from services.store.records import read_keys
+from services.tools.seed.assortment import CATEGORIES
+from services.tools.seed.drawings import Motif, draw, motif_of
 from services.tools.seed.people import SeedUser, user
 from services.tools.seed.products import SeedProduct, product
 from services.users.accounts import account_absent, account_puts
@@ -75,6 +80,46 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
 
     await _load((product(seed, number) for number in range(1, count + 1)), write, loading, loaded)
     return loading
+
+
+async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
+    """Give a picture to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
+    `KvError`."""
+    loading = Loading()
+    drawn: dict[Motif, asyncio.Task[Picture]] = {}  # some 700, of 10 KB each
+
+    async def picture(motif: Motif) -> Picture:
+        if motif not in drawn:
+            drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: picture_of(draw(motif))))
+        return await drawn[motif]
+
+    async def write(batch: list[tuple[Motif, str]]) -> int:
+        found = await read_keys(store, [key(sku) for _, sku in batch for key in (product_key, picture_hash_key)])
+        compares: list[kvstore.Compare] = []
+        operations: list[kvstore.Operation] = []
+        used: dict[str, Picture] = {}
+        for (motif, sku), record, named in zip(batch, found[::2], found[1::2], strict=True):
+            if record is not None and named is None:
+                made = await picture(motif)
+                used[made.hash] = made
+                compares.append(kvstore.unchanged(record.key, record.mod_revision))
+                operations += showing_operations(sku, record, "", made.hash)
+        operations += [operation for made in used.values() for operation in file_operations(made)]
+        if compares and not (await store.txn(compares, operations)).succeeded:
+            return -1
+        return len(compares)
+
+    # Products with the same picture come together. Otherwise each batch would send 30 pictures to the store.
+    await _load(iter(sorted(wanted_picture(seed, number) for number in range(1, count + 1))), write, loading, loaded)
+    return loading
+
+
+def wanted_picture(seed: int, number: int) -> tuple[Motif, str]:
+    """Return the motif and the SKU of a product. If their names say no colour, the first four products of a
+    category have four colours, and the others take turns with two. So neighbours differ, and there are few pictures to
+    draw."""
+    each, (turn, which) = product(seed, number), divmod(number - 1, len(CATEGORIES))
+    return motif_of(each.product.name, which + 2 * (turn if turn < 4 else turn % 2)), each.sku
 
 
 async def load_users(store: kvstore.Client, seed: int, count: int, password: str, loaded: Loaded) -> Loading:
