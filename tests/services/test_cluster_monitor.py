@@ -103,6 +103,7 @@ async def test_a_hanging_leader_and_a_dead_cluster_are_shown(tmp_path: Path) -> 
         await store.put(b"order/1", b"")
 
         def is_behind(view: ClusterView) -> bool:
+            assert [node.name for node in view.nodes if node.role == "leader"] in ([], [view.leader])
             return [node.name for node in view.nodes if node.role == "down" and node.lag] == [first.leader]
 
         view = await seen(monitor, is_behind)

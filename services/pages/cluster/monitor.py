@@ -156,6 +156,8 @@ class _Node:
     def view(self, leader: kvstore.NodeStatus | None) -> NodeView:
         member, status, told = self.member, self.status, self.probe.answer
         role = _WORKING.get(status.role, "down") if status is not None else "down"
+        if role == "leader" and status is not leader:  # there is a newer term. A dead leader does not say so itself
+            role = "down" if self.probe.is_waiting else "follower"
         if role != "down":
             self._worked_s = self.probe.answered_s
         term, applied, version = (told.term, told.applied_index, told.version) if told is not None else (0, 0, "")

@@ -26,6 +26,11 @@ class Probe(Generic[T]):
         self.error = ""
         """The code of the error, if the last request failed."""
 
+    @property
+    def is_waiting(self) -> bool:
+        """True while a request is under way."""
+        return self._asking is not None and not self._asking.done()
+
     def start(self, group: asyncio.TaskGroup) -> asyncio.Task[None]:
         """Ask, unless a request is under way. Returns the task of the request, which raises no `KvError`."""
         if self._asking is None or self._asking.done():
