@@ -216,8 +216,9 @@ class FlashSale:
     async def _until_paid(self) -> None:
         deadline_s = time.monotonic() + _PAID_WITHIN_S
         while True:
-            waiting = await self._orders(f"&state={OrderState.PENDING_PAYMENT}")
-            unpaid = sum(order["id"] in self._acknowledged for order in waiting)
+            # The state alone does not tell: an order is confirmed a moment before its money is captured.
+            ours = [order for order in await self._orders() if order["id"] in self._acknowledged]
+            unpaid = sum(not order["captured"] and order["state"] not in _ENDED for order in ours)
             if not unpaid:
                 return
             if time.monotonic() > deadline_s:
@@ -230,8 +231,8 @@ class FlashSale:
         buyers = {account.user_id for account in self._accounts}
         self._sale = checked(self._sale, await self._orders(), self._acknowledged, buyers)
 
-    async def _orders(self, conditions: str = "") -> list[Any]:
-        return await self._all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}{conditions}")
+    async def _orders(self) -> list[Any]:
+        return await self._all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
 
     async def _all(self, path: str, conditions: str) -> list[Any]:
         """Return the items of all pages of a list."""
