@@ -19,8 +19,10 @@ from services.web.paging import Page, PageQuery, after_cursor, cursor_of, page_o
 from services.work.steps import PARKED, STEPS, ParkedStep, given_back, parked_key, read_parked
 from services.work.waiting import run_now, waiting
 
-StepKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z-]+\Z")]
-Subject = Annotated[str, Meta(max_length=64, pattern=r"\A[0-9A-Za-z-]+\Z")]
+StepKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
+Subject = Annotated[
+    str, Meta(max_length=100, pattern=r"\A[0-9A-Za-z_/-]+\Z", description="In a path, write a slash as %2F.")
+]
 
 
 class ParkedStepBody(Struct, frozen=True):
