@@ -7,15 +7,17 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test test-slow lint docs sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
-	@echo "make run         start three store nodes and the services; order, lose the leader, order again; pay, ship, return"
+	@echo "make run         start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
 	@echo "make check       lint, types, and the tests nearest to your change: an answer in under a minute"
 	@echo "make test        lint, types and all tests"
 	@echo "make test-slow   the same while other work takes three quarters of the machine: no test may race the clock"
 	@echo "make lint        ruff, mypy, and the wording of comments and pages"
 	@echo "make docs        a website of all pages, with search and a reference of the Python API, in build/site"
+	@echo "make pictures    take the screenshots of the README again (PICTURES='--all build/pictures' takes every page)"
+	@echo "make browser-deps  install Chromium, for the tests in the browser (Debian package; asks for root)"
 	@echo "make sim         simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
 	@echo "make mutants     take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
 	@echo "make mutation    small faults in the code that decides on money, stock and rights: which one does no test notice?"
@@ -103,6 +105,10 @@ docs: $(VENV)/installed-to-test
 	@echo "sphinx-build"
 	@$(BIN)/sphinx-build -q --fresh-env --fail-on-warning --keep-going -c docs/site . build/site
 	@echo "open build/site/index.html"
+
+pictures: $(VENV)/installed-to-test
+	@echo "python -m tests.pages.pictures $(PICTURES)"
+	@$(BIN)/python -m tests.pages.pictures $(PICTURES)
 
 # SEED=123 replays one run, SEEDS=1000 is a campaign; NODES=3 or 5 instead of both by turns; SIM='--shrink 123' or any
 # other options of the command, which `python -m tests.simulation --help` lists.
@@ -208,11 +214,17 @@ bench-micro: $(VENV)/installed-to-test
 
 BENCH_PACKAGES := etcd-server etcd-client gcc libc6-dev postgresql redis-server redis-tools wrk
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
-bench-deps:
-	@echo "Installing $(BENCH_PACKAGES)"
+define apt_install
+	@echo "Installing $(1)"
 	@$(SUDO) apt-get update -q
-	@$(SUDO) env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends \
-	    --no-upgrade $(BENCH_PACKAGES)
+	@$(SUDO) env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends --no-upgrade $(1)
+endef
+
+browser-deps:
+	$(call apt_install,chromium fonts-liberation)
+
+bench-deps:
+	$(call apt_install,$(BENCH_PACKAGES))
 	@echo "Debian may have started these as services. The benchmarks never touch them, but they take CPU: stop them first"
 
 clean:

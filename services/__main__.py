@@ -22,7 +22,7 @@ try:
     from services.problems import Problem
     from services.tools.demo.flash_sale_command import flash_sale
     from services.web.limits import Allowance
-    from services.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
+    from services.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, is_loopback, run_service
 except ModuleNotFoundError as missing:
     if (missing.name or "").partition(".")[0] in ("kvstore", "services"):
         raise
@@ -67,20 +67,21 @@ def metrics_options(command: F) -> F:
     )
 
 
-def serving_options(default_port: int, customer_kib: int) -> Callable[[F], F]:
-    """`customer_kib` is the default of `--customer-kib-per-day`."""
+def allowance_option(default_kib: int) -> Callable[[F], F]:
+    return click.option(
+        "--customer-kib-per-day",
+        type=click.IntRange(0, 1_000_000_000),
+        default=default_kib,
+        show_default=True,
+        help="The most that one customer may have this service store in a day, in KiB. 0: no limit. An order of ten"
+        " products takes some 5 KiB, and any other change 1 or 2. Each worker process counts for itself.",
+    )
 
+
+def serving_options(default_port: int) -> Callable[[F], F]:
     def decorate(command: F) -> F:
         command = metrics_options(command)
         command = click.option("--shared-port", is_flag=True, hidden=True)(command)
-        command = click.option(
-            "--customer-kib-per-day",
-            type=click.IntRange(0, 1_000_000_000),
-            default=customer_kib,
-            show_default=True,
-            help="The most that one customer may have this service store in a day, in KiB. 0: no limit. An order of ten"
-            " products takes some 5 KiB, and any other change 1 or 2. Each worker process counts for itself.",
-        )(command)
         command = click.option(
             "--requests-per-minute",
             type=click.IntRange(0, 1_000_000_000),
@@ -137,14 +138,15 @@ class _Commands(click.Group):
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """The shop: a user service, an order service and a worker, which keep all their data in kvstore.
+    """The shop: a user service, an order service and a worker, which keep all their data in kvstore, and its pages.
 
     You can run any number of each. For tests there is also a payment provider, `sandbox-psp`.
     """
 
 
 @main.command()
-@serving_options(8001, 512)
+@serving_options(8001)
+@allowance_option(512)
 @click.option(
     "--mailer", help="module:function that returns your mailer. Default: write mails to files, for development."
 )
@@ -218,7 +220,8 @@ def provider_options(command: F) -> F:
 
 
 @main.command()
-@serving_options(8002, 4096)
+@serving_options(8002)
+@allowance_option(4096)
 @provider_options
 @click.option(
     "--pay-within-minutes",
@@ -273,6 +276,37 @@ def orders(
         allowance=_allowance("orders", customer_kib_per_day),
     )
     _serve("orders", partial(create_app, settings=settings), **options)
+
+
+@main.command()
+@serving_options(8000)
+@click.option("--users-url", default="http://127.0.0.1:8001", show_default=True, help="Address of the user service.")
+@click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True, help="Address of the order service.")
+@click.option("--name", default="kvstore shop", show_default=True, help="The name of the shop, on each page.")
+@click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
+@click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
+@click.option(
+    "--demo", "demo_dir", default="", metavar="DIRECTORY",
+    help="Let anybody on this machine kill nodes and start a flash sale. Name the --data-dir of `kvstore dev`.",
+)  # fmt: skip
+def pages(
+    users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, demo_dir: str, **options: Any
+) -> None:
+    """Run the pages for browsers: the shop, the back office, and the cluster.
+
+    PAGES_SECRET encrypts the cookies. If it is not set, the command makes a file for it in data/secrets. Start both
+    services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one client.
+    """
+    from functools import partial
+
+    from services.apps.pages import checked_site, create_app
+    from services.tools.demo.controls import DemoControls
+
+    site = checked_site(users_url, orders_url, name, public_url, time_zone, is_demo=bool(demo_dir))
+    if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
+        raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")
+    controls = partial(DemoControls, data_dir=demo_dir, users_url=site.users_url, orders_url=site.orders_url)
+    _serve("pages", partial(create_app, site=site, open_controls=controls if demo_dir else None), **options)
 
 
 @main.command()
@@ -505,6 +539,7 @@ def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) ->
 @click.option(
     "--redis", default="", metavar="HOST:PORT", help="The address of `kvstore redis`, to be printed at the end."
 )
+@click.option("--pages-url", default="", help="The address of the pages. With it, the demo also loads test products.")
 @click.option("--stay", is_flag=True, help="Keep running after the demo, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print only the measured times, as one JSON object.")
 def demo(
@@ -515,6 +550,7 @@ def demo(
     data_dir: str,
     encrypt: bool,
     redis: str,
+    pages_url: str,
     stay: bool,
     as_json: bool,
 ) -> None:
@@ -526,8 +562,9 @@ def demo(
     from services.tools.demo.scenario import run_demo
 
     running = run_demo(
-        endpoints, users_url, orders_url, psp_url, data_dir, redis=redis, encrypt=encrypt, stay=stay, as_json=as_json
-    )
+        endpoints, users_url, orders_url, psp_url, data_dir,
+        redis=redis, pages_url=pages_url, encrypt=encrypt, stay=stay, as_json=as_json,
+    )  # fmt: skip
     sys.exit(asyncio.run(running))
 
 

@@ -31,6 +31,7 @@ pytest.register_assert_rewrite("tests.property")
 # The files that take longest, each more than about 20 s. They begin first. Otherwise one worker would still be busy
 # with the last of them when all others have ended.
 _LONGEST = (
+    "test_in_chromium.py",
     "test_slice.py",
     "test_sigkill.py",
     "test_under_load.py",

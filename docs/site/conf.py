@@ -30,6 +30,7 @@ NAVIGATION = {
         "docs/site/reference": "Reference",
     },
     "The shop": {
+        "docs/pages": "In the browser",
         "docs/services": "Services",
         "docs/payments": "Payment providers",
         "docs/site/providers": "Their interface",

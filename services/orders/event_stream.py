@@ -66,7 +66,7 @@ class EventFeed:
             raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")
         theirs = self._open.get(caller.user_id, [])
         # Do not count streams whose client has left. They end within a second.
-        if sum(not _has_left(other) for other in theirs) >= STREAMS_EACH_MAX:
+        if sum(not has_left(other) for other in theirs) >= STREAMS_EACH_MAX:
             detail = f"You have {STREAMS_EACH_MAX} open streams: close one first"
             raise Problem("too_many_streams", detail, headers={"Retry-After": str(_RETRY_AFTER_S)})
         self._streams += 1
@@ -92,14 +92,14 @@ class EventFeed:
         try:
             await response.prepare(request)
             began_to_stream(request)
-            await _write(response, b"retry: %d\n\n" % RETRY_MS)
+            await write_event(response, b"retry: %d\n\n" % RETRY_MS)
             if order.events and not after and not (found.records and found.records[0].key == event_key(order_id, 1)):
-                await _write(response, _frame(first_event(order)))
+                await write_event(response, _frame(first_event(order)))
             while True:
                 for record in found.records:
                     event = decode_event(record.value)
                     after = event.seq
-                    await _write(response, _frame(event))
+                    await write_event(response, _frame(event))
                 if not found.more:  # the length of a page does not tell: large events make it shorter
                     break
                 found = await self._read(order_id, after)
@@ -130,13 +130,13 @@ class EventFeed:
         async with self._store.watch(prefix=events_of(order_id), from_revision=revision, deletes=False) as events:
             following = asyncio.ensure_future(anext(events))
             try:
-                while not (state.stopping or _has_left(request)) and await self._tokens.is_still_good(caller):
+                while not (state.stopping or has_left(request)) and await self._tokens.is_still_good(caller):
                     done, _ = await asyncio.wait((following,), timeout=LOOK_S)
                     if not done:
                         silent_s += LOOK_S
                         if silent_s >= HEARTBEAT_S:
                             silent_s = 0.0
-                            await _write(response, b":\n\n")
+                            await write_event(response, b":\n\n")
                         continue
                     record = following.result().record
                     assert record is not None  # deletes are not watched
@@ -145,18 +145,18 @@ class EventFeed:
                     silent_s = 0.0
                     if event.seq > after:
                         after = event.seq
-                        await _write(response, _frame(event))
+                        await write_event(response, _frame(event))
             finally:
                 following.cancel()
 
 
-def _has_left(request: web.Request) -> bool:
+def has_left(request: web.Request) -> bool:
     """Return whether the client has closed the connection. Without this, a stream would notice it only at its next
     heartbeat."""
     return request.transport is None or request.transport.is_closing()
 
 
-async def _write(response: web.StreamResponse, data: bytes) -> None:
+async def write_event(response: web.StreamResponse, data: bytes) -> None:
     """Send data. Raises ConnectionError, and TimeoutError if the client does not read."""
     async with asyncio.timeout(STALLED_S):
         await response.write(data)

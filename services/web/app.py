@@ -73,23 +73,23 @@ _HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body
 METRICS: Final = web.AppKey("metrics", Metrics)
 
 
-def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
-    """Make the application for the clients of a service. The caller closes the store and the log."""
+def plain_app(store: kvstore.Client, access_log: AccessLog | None = None) -> web.Application:
+    """Make an application for clients that has only the health checks. The caller closes the store and the log."""
     app = _framed_app(State(), Metrics(), access_log)
     app[PROXIES] = Proxies()
+    app.add_routes([web.get("/readyz", Health(store, app[STATE]).answer_stranger)])
+    return app
+
+
+def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
+    """Make the application for the clients of a service. The caller closes the store and the log."""
+    app = plain_app(store, access_log)
     openapi = encoded_document(api)
 
     async def read_openapi(request: web.Request) -> web.Response:
         return json_response(openapi)
 
-    app.add_routes(
-        [
-            web.get("/readyz", Health(store, app[STATE]).answer_stranger),
-            web.get("/openapi.json", read_openapi),
-            *docs_page.routes(api.title),
-            *api.routes(),
-        ]
-    )
+    app.add_routes([web.get("/openapi.json", read_openapi), *docs_page.routes(api.title), *api.routes()])
     return app
 
 

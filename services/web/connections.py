@@ -80,8 +80,9 @@ def keep_alive(sock: Any) -> None:
                 sock.setsockopt(level, option, value)
 
 
-def outgoing() -> aiohttp.TCPConnector:
-    """Return a connector for an aiohttp session. It notices when the server is gone."""
+def outgoing(limit: int = 100) -> aiohttp.TCPConnector:
+    """Return a connector for an aiohttp session. It notices when the server is gone. The default limit is that of
+    aiohttp, and 0 means no limit."""
 
     def opened(address: Any) -> socket.socket:
         family, kind, protocol, _, _ = address
@@ -89,7 +90,7 @@ def outgoing() -> aiohttp.TCPConnector:
         keep_alive(sock)
         return sock
 
-    return aiohttp.TCPConnector(socket_factory=opened)
+    return aiohttp.TCPConnector(socket_factory=opened, limit=limit)
 
 
 class Connection(RequestHandler):

@@ -129,6 +129,12 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_users.py::test_wrong_password_and_unknown_email_need_the_same_work",
         "services/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
     ),
+    "foreign-form": (
+        "pages/test_safety.py::test_another_site_cannot_send_a_form",
+        "pages/test_safety.py::test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine",
+    ),
+    "planted-script": ("pages/test_safety.py::test_the_words_of_a_stranger_never_become_a_script",),
+    "closed-pages": ("pages/test_safety.py::test_each_visitor_gets_only_the_pages_of_the_role",),
     "false-payment": ("services/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
     # a program
     "foreign-records": (

@@ -42,7 +42,7 @@ def test_each_command_has_a_key() -> None:
     from services.__main__ import main
 
     of_kvstore = {"backup", "redis"}
-    assert {*COMMANDS, *RIGHTS} - of_kvstore <= {*main.commands, "pages"}
+    assert {*COMMANDS, *RIGHTS} - of_kvstore <= set(main.commands)
     assert [key_of(name) for name in ("worker", "create-staff", "demo")] == ["worker", "users", ADMIN]
 
 

@@ -1,7 +1,8 @@
-"""The data behind the page `/cluster`. Nothing here knows HTML or HTTP.
+"""The page `/cluster`, and its data.
 
 | file | content |
 |---|---|
+| `page.py` | the pages themselves. The other files know neither HTML nor HTTP |
 | `monitor.py` | the nodes, and the figures of the last minute |
 | `probes.py` | questions to the store that nobody has to wait for |
 | `entries.py` | the newest transactions |

@@ -131,7 +131,7 @@ class LocalCluster:
         `DemoFailed` or `KvError` while it is still behind the leader."""
         back = self.read().node(killed.name)
         if back is None or back.pid == killed.pid or not _runs_kvstore(back.pid):
-            raise DemoFailed(f"{killed.name} has not been started again yet")
+            raise DemoFailed("its process has not been started again yet")
         committed = (await self.status(await self.leader())).commit_index
         applied = (await self.status(back)).applied_index
         if applied < committed:

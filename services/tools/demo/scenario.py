@@ -3,7 +3,8 @@
 1. Register a customer, sign in, stock a product, place an order.
 2. Kill the store's leader. Meanwhile read the order, and place another one. Wait until the killed node is back.
 3. Show the life of an order from a cart to a return (`order_life.py`).
-4. Run the auditor over the whole store.
+4. If there are pages, load test products for them.
+5. Run the auditor over the whole store.
 
 The demo can run again on the same data: each run registers a new customer, and gives the staff account a new random
 password.
@@ -34,6 +35,7 @@ from services.store.personal_data import personal_data
 from services.tools.demo.cluster import DemoFailed, LocalCluster
 from services.tools.demo.order_life import OrderLife, post, stock_of
 from services.tools.demo.report import Report, Step
+from services.tools.seed.drawings import picture_for
 from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.client import Broken, GaveUp, ServiceClient
 from services.tools.shoppers.tally import Tally
@@ -53,6 +55,8 @@ _TELL_EVERY_S: Final = 2.0  # how often the demo prints what it is waiting for
 # The access keys of `make run`. The last two are for commands that people type.
 _PROGRAMS: Final = ("users", "orders", "worker", "pages", "redis", "audit", "seed")
 
+_PRODUCTS: Final = 96  # four pages of the shop
+
 STAFF_EMAIL: Final = "demo-staff@example.com"
 SKU: Final = "demo-cup"
 PRICE: Final = 1250
@@ -67,16 +71,19 @@ async def run_demo(
     data_dir: str,
     *,
     redis: str = "",
+    pages_url: str = "",
     encrypt: bool,
     stay: bool,
     as_json: bool,
 ) -> int:
-    """Run the demo, and print its output. `redis` is the address for Redis clients, or empty. Returns the exit code: 0
-    if all steps passed."""
+    """Run the demo, and print its output. `redis` is the address for Redis clients, and `pages_url` that for
+    browsers. Both may be empty. Returns the exit code: 0 if all steps passed."""
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    steps = asyncio.ensure_future(_play(report, endpoints, users_url, orders_url, psp_url, data_dir, encrypt))
+    steps = asyncio.ensure_future(
+        _play(report, endpoints, users_url, orders_url, psp_url, pages_url, data_dir, encrypt)
+    )
 
     def on_signal() -> None:
         stop.set()
@@ -85,7 +92,7 @@ async def run_demo(
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, on_signal)
     try:
-        await steps
+        staff_password = await steps
         if redis:
             report.say("[bold]Redis programs can use the store as well[/]")
             report.plain(f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`")
@@ -101,19 +108,32 @@ async def run_demo(
         report.end()
     if stay:
         report.say("Everything keeps running. Press Ctrl-C to stop it.")
+    if pages_url:
+        report.say(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
+        report.say()
+        report.say(f"[bold]Open the shop, its back office and the cluster:  {escape(pages_url)}[/]")
+    if stay:
         await stop.wait()
     return 0
 
 
 async def _play(
-    report: Report, endpoints: str, users_url: str, orders_url: str, psp_url: str, data_dir: str, encrypt: bool
-) -> None:
+    report: Report,
+    endpoints: str,
+    users_url: str,
+    orders_url: str,
+    psp_url: str,
+    pages_url: str,
+    data_dir: str,
+    encrypt: bool,
+) -> str:
+    """Run all steps. Return the password of the staff account."""
     async with kvstore.connect(endpoints) as store, aiohttp.ClientSession() as session:
         scenario = _Scenario(report, store, session, LocalCluster(store, data_dir))
-        await scenario.wait_until_ready(endpoints, users_url, orders_url)
+        await scenario.wait_until_ready(endpoints, users_url, orders_url, *filter(None, [pages_url]))
         if encrypt:
             await encrypt_older_data(report, store)
-        await scenario.run(endpoints, users_url, orders_url, psp_url)
+        return await scenario.run(endpoints, users_url, orders_url, psp_url, bool(pages_url))
 
 
 async def encrypt_older_data(report: Report, store: kvstore.Client) -> None:
@@ -132,7 +152,7 @@ class _Scenario:
         self._session = session
         self._cluster = cluster
 
-    async def wait_until_ready(self, endpoints: str, users_url: str, orders_url: str) -> None:
+    async def wait_until_ready(self, endpoints: str, *urls: str) -> None:
         """Wait for the store and the services. If the store serves only clients with an access key, the services are
         ready when they have theirs."""
         with self._report.step("wait for the store") as step:
@@ -143,9 +163,10 @@ class _Scenario:
                 await _run(endpoints, "access", *_PROGRAMS, "--secrets", str(self._cluster.access))
                 step.detail = "each can only use the records that it needs"
         with self._report.step("wait for the services"):
-            await self._until("not ready", lambda: self._ready(users_url, orders_url), _READY_WITHIN_S)
+            await self._until("not ready", lambda: self._ready(*urls), _READY_WITHIN_S)
 
-    async def run(self, endpoints: str, users_url: str, orders_url: str, psp_url: str) -> None:
+    async def run(self, endpoints: str, users_url: str, orders_url: str, psp_url: str, has_pages: bool) -> str:
+        """Run the steps. Return the password of the staff account."""
         report, chance, tally = self._report, Random(), Tally()
         users, orders = (
             ServiceClient(self._session, [url], tally, chance, _RETRY_WITHIN_S, _RETRY_AFTER_S)
@@ -153,7 +174,7 @@ class _Scenario:
         )
         with report.step("create a staff account"):
             staff_password = secrets.token_urlsafe(18)
-            await create_staff(self._store, STAFF_EMAIL, staff_password, "Demo Staff", 40, Role.STAFF, replace=True)
+            await create_staff(self._store, STAFF_EMAIL, staff_password, "Demo Staff", 40, Role.ADMIN, replace=True)
         email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
         customer = Account(chance.randrange(_ADDRESSES), email, password, users, orders, chance)
         staff = Account(chance.randrange(_ADDRESSES), STAFF_EMAIL, staff_password, users, orders, chance)
@@ -190,9 +211,15 @@ class _Scenario:
                 raise DemoFailed(f"the stock was {before}. After orders for three cups it is {now}")
             step.detail = f"{now['on_hand']} on hand, {now['reserved']} reserved: two orders with three cups"
         await OrderLife(report, customer, staff, SKU, PRICE).run()
+        if has_pages:
+            with report.step("load test products") as step:
+                await _run(endpoints, "seed", "--products", str(_PRODUCTS), "--users", "0", "--json")
+                await _draw_cup(self._session, orders_url, await staff.token())
+                step.detail = f"{_PRODUCTS} products with pictures"
         with report.step("audit the whole store") as step:
             step.detail = await _audit(endpoints, psp_url)
         self._tell_how_to_go_on(endpoints, users_url, orders_url, email, password, first["id"])
+        return staff_password
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
         report, figures = self._report, self._report.figures
@@ -294,6 +321,17 @@ class _Scenario:
         for command in figures.commands:
             plain(command)
         say()
+
+
+async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
+    """Give the demo's product its picture. Raises `DemoFailed`."""
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
+    try:
+        url = f"{orders_url}/v1/products/{SKU}/picture"
+        async with session.put(url, data=picture_for("A cup"), headers=headers, raise_for_status=True):
+            pass
+    except aiohttp.ClientError as error:
+        raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None
 
 
 async def _audit(endpoints: str, psp_url: str) -> str:

@@ -15,7 +15,17 @@ from services.tools.sandbox_psp.failures import CARDS
 from services.tools.sandbox_psp.records import Charge, ChargeStatus, encode
 from services.tools.sandbox_psp.rules import Refusal
 
-_HEAD: Final = '<!doctype html><html lang="en"><meta charset="utf-8"><title>Sandbox bank</title>'
+# It looks different from the shop on purpose: a bank's page is another site.
+_HEAD: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Sandbox bank</title>
+<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">
+<style>
+:root { color-scheme: light dark; font: 16px/1.5 system-ui, sans-serif; background: Canvas; }
+main { max-width: 24rem; margin: 12vh auto; padding: .5rem 1.75rem 1.75rem; border: 1px solid #8888;
+  border-top: 6px solid #28449c; border-radius: 10px; overflow-wrap: anywhere; }
+button { font: inherit; padding: .55rem 1.4rem; border: 1px solid #888; border-radius: 7px; cursor: pointer;
+  background: Canvas; color: CanvasText; }
+[value=approve] { background: #28449c; border-color: #28449c; color: #fff; }
+</style>"""
 
 
 class Customer:
@@ -48,14 +58,13 @@ class Customer:
 
 
 def _page(charge: Charge) -> web.Response:
-    text = f"{escape(charge.reference)}: {amount_text(charge.amount, charge.currency)}. It is {charge.status}."
+    text = f"<strong>{amount_text(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
     buttons = (
+        "<p>Do you want to make this payment? No real money moves.</p>"
         '<form method="post"><button name="decision" value="approve">Approve</button> '
         '<button name="decision" value="refuse">Refuse</button></form>'
         if charge.status is ChargeStatus.REQUIRES_ACTION
-        else ""
+        else f"<p>It is {charge.status}.</p>"
     )
-    html = (
-        f'<!doctype html><html lang="en"><title>Sandbox bank</title><h1>Sandbox bank</h1><p>{text}</p>{buttons}</html>'
-    )
+    html = f"{_HEAD}<main><h1>Sandbox bank</h1><p>{text}</p>{buttons}</main></html>"
     return web.Response(text=html, content_type="text/html", headers={"Cache-Control": "no-store"})

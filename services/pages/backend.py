@@ -1,0 +1,151 @@
+"""Calls the user service and the order service for a visitor.
+
+The pages have no rights of their own there. Each call has the visitor's token, so the service decides what is allowed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping
+from typing import Any, Final, TypeVar
+
+import aiohttp
+import msgspec
+import structlog
+from msgspec import Struct
+
+from services.problems import FieldError, ProblemBody
+from services.web.paging import Page
+
+T = TypeVar("T")
+Parameters = Mapping[str, str | int | None]
+
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for the store, and may do that twice
+_STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
+# A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
+_ROUNDS_MAX: Final = 4
+
+log = structlog.get_logger("services.pages")
+
+
+class Refusal(Exception):
+    """A service or a page has refused a request. `code` is one of `services/problems.py`, or of `wording.py`. If
+    `is_passing` is true, the same request may succeed later."""
+
+    def __init__(
+        self,
+        code: str,
+        status: int = 422,
+        detail: str = "",
+        errors: tuple[FieldError, ...] = (),
+        *,
+        is_passing: bool = False,
+    ) -> None:
+        super().__init__(f"{detail} [{code}]")
+        self.code = code
+        self.status = status
+        self.detail = detail
+        self.errors = errors
+        self.is_passing = is_passing
+
+
+def wrong_field(name: str, code: str) -> Refusal:
+    """Return the refusal of one field of a form."""
+    return Refusal("invalid_body", errors=(FieldError(f"/{name}", code, ""),))
+
+
+class Reply(Struct, frozen=True):
+    """A service's answer with a status below 400."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    def decoded(self, kind: type[T]) -> T:
+        return msgspec.json.decode(self.body, type=kind)
+
+
+class Service:
+    """One service, for one visitor. `headers` are sent with each call. All methods raise `Refusal`."""
+
+    def __init__(self, session: aiohttp.ClientSession, url: str, headers: dict[str, str]) -> None:
+        self._session = session
+        self._url = url
+        self._headers = headers
+
+    async def get(self, path: str, kind: type[T], **parameters: str | int | None) -> T:
+        """Return the body of the answer. Parameters that are empty or None are not sent."""
+        return (await self.send("GET", path, parameters=parameters)).decoded(kind)
+
+    async def find(self, path: str, kind: type[T]) -> T | None:
+        """Return the body of the answer, or None if there is no such thing."""
+        try:
+            return await self.get(path, kind)
+        except Refusal as refusal:
+            if refusal.code != "not_found":
+                raise
+            return None
+
+    async def page(self, path: str, kind: type[Page[T]], limit: int, **parameters: str | int | None) -> Page[T]:
+        """Return a page of a list. It is full if a few requests can find enough items."""
+        items: list[T] = []
+        for _ in range(_ROUNDS_MAX):
+            page = await self.get(path, kind, limit=limit - len(items), **parameters)
+            items += page.data
+            if len(items) >= limit or not page.has_more:
+                break
+            parameters["starting_after"] = page.next_cursor
+        return page.showing(items)
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        parameters: Parameters | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Reply:
+        """Send a request. A `body` of bytes is sent as it is, and any other as JSON."""
+        all_headers = {**self._headers, **(headers or {})}
+        if body is not None and not isinstance(body, bytes):
+            body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
+        given = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
+        try:
+            async with self._session.request(
+                method, self._url + path, params=given, data=body, headers=all_headers, timeout=_TIMEOUT
+            ) as answer:
+                await _check(answer)
+                return Reply(answer.status, answer.headers, await answer.read())
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise self._away(error) from None
+
+    async def changes(self, path: str) -> AsyncGenerator[None, None]:
+        """Read a stream of server-sent events. Yield once for all events that have arrived together."""
+        try:
+            async with self._session.get(self._url + path, headers=self._headers, timeout=_STREAM_TIMEOUT) as answer:
+                await _check(answer)
+                async for arrived in answer.content.iter_any():
+                    if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
+                        yield
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise self._away(error) from None
+
+    def _away(self, error: Exception) -> Refusal:
+        log.warning("a service does not answer", url=self._url, error=str(error) or type(error).__name__)
+        return Refusal("service_away", 503, is_passing=True)
+
+
+async def _check(answer: aiohttp.ClientResponse) -> None:
+    if answer.status < 400:
+        return
+    try:
+        problem = msgspec.json.decode(await answer.read(), type=ProblemBody)
+    except msgspec.DecodeError:  # the answer is from a proxy between the pages and the service
+        raise aiohttp.ClientError(f"status {answer.status}, without a problem body") from None
+    is_passing = problem.retryable and problem.status == 503
+    raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)
+
+
+async def ready(value: T) -> T:
+    """Return the value. This stands in `asyncio.gather` for a call that is not needed."""
+    return value

@@ -1,0 +1,105 @@
+"""Sends a page again whenever it changes: server-sent events, each with the whole HTML.
+
+So the same template makes a page with and without JavaScript. The script (`static/live.js`) only has to bring the
+browser's page up to date. The first event comes at once, so nothing is missed between the page and its stream.
+
+A stream ends if the visitor's token ends, if a service fails, or after `LIFE_S`. Then the script opens a new one, and
+the visitor's rights are checked again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Final
+
+import structlog
+from aiohttp import web
+
+from services.orders.event_stream import HEARTBEAT_S, LOOK_S, has_left, write_event
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.visit import Visit
+from services.web.answers import add_headers
+from services.web.client_addresses import counted_client
+from services.web.connections import connections_max
+from services.web.in_flight import STATE, began_to_stream
+
+LIFE_S: Final = 120.0  # somebody who has lost a role sees the cluster for at most this long
+STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service
+STREAMS_EACH_MAX: Final = 10  # of one visitor. Only tabs that can be seen have a stream
+
+log = structlog.get_logger("services.pages")
+
+
+class Streams:
+    """Serves the streams. Make one per process."""
+
+    def __init__(self) -> None:
+        self._open: Counter[int | str] = Counter()  # by user, or by network address
+        self._streams_max = min(STREAMS_MAX, connections_max() // 4)
+
+    async def serve(
+        self,
+        visit: Visit,
+        show: Callable[[Visit], Awaitable[View | web.Response]],
+        changes: AsyncGenerator[None, None],
+        remember: Callable[[web.StreamResponse], None],
+    ) -> web.StreamResponse:
+        """Send the page at once, and then whenever `changes` yields. `remember` adds the cookie to the answer. Raises
+        `Refusal` if the stream cannot begin."""
+        request, visit.is_stream = visit.request, True
+        visitor = visit.user.user_id if visit.user is not None else counted_client(request)
+        if self._open.total() >= self._streams_max or self._open[visitor] >= STREAMS_EACH_MAX:
+            raise Refusal("too_many_streams", 429)
+
+        async def event() -> bytes:
+            view = await show(visit)
+            if not isinstance(view, View):
+                raise Refusal("not_found", 404)
+            return b"data: %b\n\n" % b"\ndata: ".join(view.html(visit).splitlines())
+
+        self._open[visitor] += 1
+        try:
+            first = await event()
+            response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+            add_headers(response, request)
+            remember(response)
+            try:
+                await response.prepare(request)
+                began_to_stream(request)
+                await write_event(response, first)
+                await _follow(request, response, event, changes)
+            except (ConnectionError, TimeoutError, Refusal) as error:
+                log.info("stream ended", path=request.path, reason=str(error) or type(error).__name__)
+                response.force_close()
+            return response
+        finally:
+            self._open -= Counter([visitor])
+
+
+async def _follow(
+    request: web.Request,
+    response: web.StreamResponse,
+    event: Callable[[], Awaitable[bytes]],
+    changes: AsyncGenerator[None, None],
+) -> None:
+    began_s = sent_s = time.monotonic()
+    async with aclosing(changes):
+        following = asyncio.ensure_future(anext(changes, False))
+        try:
+            while not (request.app[STATE].stopping or has_left(request) or time.monotonic() - began_s > LIFE_S):
+                done, _ = await asyncio.wait((following,), timeout=LOOK_S)
+                if done and following.result() is False:
+                    return
+                if done or time.monotonic() - sent_s > HEARTBEAT_S:
+                    await write_event(response, await event() if done else b":\n\n")
+                    sent_s = time.monotonic()
+                if done:
+                    following = asyncio.ensure_future(anext(changes, False))
+        finally:
+            following.cancel()
+            await asyncio.wait((following,))  # a generator cannot be closed while it runs

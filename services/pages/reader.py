@@ -1,0 +1,182 @@
+"""The reader's language, and how the reader writes money, dates and addresses.
+
+The texts are in English, or in a language that has a catalogue in `locale/`. The formats do not depend on that: a
+browser that asks for German gets English texts, and 12,50 €.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import unicodedata
+from datetime import date, datetime, timedelta, tzinfo
+from decimal import Decimal
+from functools import cache, lru_cache
+from gettext import GNUTranslations, NullTranslations
+from pathlib import Path
+from typing import Final
+
+import i18naddress
+from babel import Locale, UnknownLocaleError, dates, numbers, units
+from babel.messages import mofile, pofile
+
+from services.payments.currencies import MINOR_DIGITS
+from services.users.addresses import COUNTRIES, PostalAddress
+
+CATALOGUES: Final = Path(__file__).parent / "locale"
+LANGUAGES: Final = ("en", *sorted(path.stem for path in CATALOGUES.glob("*.po")))
+_TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
+_HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages
+_NAME_LAST: Final = frozenset({"zh", "ja", "ko"})  # these readers know addresses that begin with the province
+_AMOUNT_CHARS_MAX: Final = 24  # the largest amount has 13 digits
+
+
+class Reader:
+    """Writes values for one reader. `zone` is the shop's time zone, or None for that of this machine."""
+
+    def __init__(self, accept_language: str, chosen: str, zone: tzinfo | None) -> None:
+        """`accept_language` is the browser's header. `chosen` is the language that the reader has chosen, or empty."""
+        self.language, self._locale = _negotiate(accept_language[:_HEADER_CHARS_MAX], chosen)
+        self._zone = zone
+
+    def text(self, message: str, **values: object) -> str:
+        """Return a message in the reader's language, with its values."""
+        return translations(self.language).gettext(message) % values
+
+    def number(self, value: float, digits: int = 0) -> str:
+        return numbers.format_decimal(round(value, digits), locale=self._locale)
+
+    def size(self, size_bytes: int) -> str:
+        """Return a number of bytes in a unit that suits it."""
+        power = min((len(str(size_bytes)) - 1) // 3, 3)
+        unit = ("byte", "kilobyte", "megabyte", "gigabyte")[power]
+        return units.format_unit(round(size_bytes / 1000**power, 1), f"digital-{unit}", "short", locale=self._locale)
+
+    def money(self, amount: int, currency: str) -> str:
+        """Return an amount of minor units with its currency."""
+        return numbers.format_currency(
+            _major(amount, currency), currency, locale=self._locale, decimal_quantization=False
+        )
+
+    def amount(self, amount: int, currency: str) -> str:
+        """Return an amount of minor units as the reader would type it."""
+        return str(_major(amount, currency)).replace(".", numbers.get_decimal_symbol(self._locale))
+
+    def parse_amount(self, text: str, currency: str) -> int | None:
+        """Return the minor units of an amount that the reader has typed, or None if it is not an amount.
+
+        A point and a comma both begin the cents, and groups of thousands are refused. So 1,250 euros cannot be
+        misread. With three digits after the mark, only the reader's own mark is clear enough."""
+        digits = MINOR_DIGITS.get(currency, 0)
+        found = re.fullmatch(r"([0-9]+)(?:([.,])([0-9]+))?", unicodedata.normalize("NFKC", text[:_AMOUNT_CHARS_MAX]))
+        if found is None or len(text) > _AMOUNT_CHARS_MAX:
+            return None
+        whole, mark, part = found[1], found[2], found[3] or ""
+        if len(part) > digits or (len(part) == 3 and mark != numbers.get_decimal_symbol(self._locale)):
+            return None
+        return int(whole + part.ljust(digits, "0"))
+
+    def moment(self, timestamp: str) -> str:
+        """Return the day and the time of a service's timestamp."""
+        local = datetime.fromisoformat(timestamp).astimezone(self._zone)
+        return f"{self.day(local.date())} {dates.format_time(local, 'short', locale=self._locale)}"
+
+    def clock(self, timestamp: str | float, length: str = "short") -> str:
+        """Return the time of day of a service's timestamp, or of seconds since 1970."""
+        moment = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else datetime.fromtimestamp(timestamp)
+        return dates.format_time(moment.astimezone(self._zone), length, locale=self._locale)
+
+    def day(self, day: date) -> str:
+        return dates.format_date(day, "medium", locale=self._locale)
+
+    def now(self) -> datetime:
+        """Return the present moment in the shop's time zone."""
+        return datetime.now().astimezone(self._zone)
+
+    def midnight(self, day: date, days_later: int = 0) -> str:
+        """Return the beginning of a day in the shop's time zone, as the services take it."""
+        begins = datetime.combine(day + timedelta(days_later), datetime.min.time(), self._zone)
+        return begins.astimezone(self._zone).isoformat()
+
+    @property
+    def country(self) -> str:
+        """The country that the reader's browser suggests, or an empty text."""
+        return str(self._locale.territory) if self._locale.territory in COUNTRIES else ""
+
+    def countries(self) -> list[tuple[str, str]]:
+        """Return the code and the name of each country, sorted by name."""
+        return _countries(self.language)
+
+    def address(self, address: PostalAddress) -> list[str]:
+        """Return the lines of an address, in the order of its country. No part is left out."""
+        layout = _layout(address.country, is_latin=self._locale.language not in _NAME_LAST)
+        street = f"{address.line1}\n{address.line2}"
+        parts = {"%N": address.name, "%A": street, "%C": address.city, "%S": address.region, "%Z": address.postal_code}
+        # A line of the layout may also have fixed signs, such as 〒. They belong to its fields.
+        rows = [row for row in layout.split("%n") if any(parts.get(code) for code in re.findall("%.", row))]
+        rows += [code for code in parts if code not in layout]
+        filled = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
+        lines = [" ".join(line.split()).strip(", ") for line in filled.split("\n")]
+        country = Locale(self.language).territories.get(address.country, address.country)
+        return [line for line in (*lines, country, address.phone) if line]
+
+
+@cache
+def translations(language: str) -> NullTranslations:
+    """Return the catalogue of one of `LANGUAGES`. It is compiled in memory, so the pages need no build step."""
+    if language == "en":
+        return NullTranslations()
+    compiled = io.BytesIO()
+    with (CATALOGUES / f"{language}.po").open("rb") as source:
+        mofile.write_mo(compiled, pofile.read_po(source))
+    return GNUTranslations(io.BytesIO(compiled.getvalue()))
+
+
+def language_name(language: str) -> str:
+    """Return the name of a language in this language."""
+    return Locale(language).get_display_name() or language
+
+
+@lru_cache(256)  # most browsers send one of a few headers
+def _negotiate(accept_language: str, chosen: str) -> tuple[str, Locale]:
+    """Return the language of the texts, and the locale of the formats."""
+    tags = [found for part in accept_language.split(",") if (found := _TAG.fullmatch(part)) and float(found[2] or 1)]
+    wanted = [locale for tag in sorted(tags, key=lambda tag: -float(tag[2] or 1)) if (locale := _locale(tag[1]))]
+    spoken = next((locale.language for locale in wanted if locale.language in LANGUAGES), "en")
+    if chosen in LANGUAGES and chosen != spoken:
+        return chosen, next((locale for locale in wanted if locale.language == chosen), Locale(chosen))
+    return spoken, wanted[0] if wanted else Locale(spoken)
+
+
+def _locale(tag: str) -> Locale | None:
+    """Return the locale of a tag such as `en-DE`. If Babel does not know the country, return that of the language."""
+    try:
+        return Locale.parse(tag, sep="-")
+    except (ValueError, UnknownLocaleError):
+        return _locale(tag.rpartition("-")[0]) if "-" in tag else None
+
+
+def _major(amount: int, currency: str) -> Decimal:
+    return Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
+
+
+@cache
+def _countries(language: str) -> list[tuple[str, str]]:
+    names = Locale(language).territories
+
+    def place(code: str) -> bytes:
+        if language == "zh":  # this encoding has the common characters in the order of their pinyin
+            return str(names[code]).encode("gb18030")
+        return unicodedata.normalize("NFKD", names[code]).casefold().encode("ascii", "ignore")
+
+    return [(code, names[code]) for code in sorted(COUNTRIES, key=place)]
+
+
+@cache
+def _layout(country: str, *, is_latin: bool) -> str:
+    """Return how a country writes addresses: `%N%n%A%n%Z %C`. `%n` begins a line, and the others are fields."""
+    try:
+        rules = i18naddress.get_validation_rules({"country_code": country})
+    except ValueError:  # the library does not know this country
+        rules = i18naddress.get_validation_rules({})
+    return str(rules.address_latin_format if is_latin else rules.address_format)

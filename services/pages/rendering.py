@@ -1,0 +1,85 @@
+"""Turns a template and its values into HTML.
+
+A page loads one more file: the stylesheet, whose address changes with its content. The script stands in the page, and
+the Content-Security-Policy names its hash. So a live page needs three requests: itself, the stylesheet, and its stream.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import jinja2
+from aiohttp import web
+from markupsafe import Markup
+
+from services.pages import plots, waits, wording
+from services.pages.reader import LANGUAGES, language_name, translations
+from services.pages.visit import Visit
+
+TEMPLATES: Final = Path(__file__).parent / "templates"
+_STATIC: Final = Path(__file__).parent / "static"
+_STYLE: Final = (_STATIC / "style.css").read_bytes()
+_SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
+STYLE_PATH: Final = f"/style-{hashlib.sha256(_STYLE).hexdigest()[:12]}.css"
+_SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
+_HEADERS: Final = {
+    "Content-Security-Policy": (
+        f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'self'; img-src 'self' data:; "
+        "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "Referrer-Policy": "same-origin",  # the bank does not learn the address of the order
+}
+
+
+class View:
+    """A template with its values."""
+
+    def __init__(self, template: str, **values: Any) -> None:
+        self._template = template
+        self._values = values
+
+    def html(self, visit: Visit) -> bytes:
+        """Return the page. Unless it is for a stream, it shows the visitor's notice, which is then forgotten."""
+        notice = ""
+        if not visit.is_stream:
+            notice, visit.memory.notice = visit.memory.notice, ""
+        template = _environment(visit.reader.language).get_template(self._template)
+        page = template.render(self._values, visit=visit, reader=visit.reader, notice=notice)
+        return page.encode(errors="replace")  # an address may have bytes that are not UTF-8
+
+    def response(self, visit: Visit, status: int = 200) -> web.Response:
+        body = self.html(visit)
+        return web.Response(body=body, status=status, content_type="text/html", charset="utf-8", headers=_HEADERS)
+
+
+async def read_style(request: web.Request) -> web.Response:
+    """Answer with the stylesheet. During an upgrade, a page of another version may ask. It must not keep this one."""
+    kept = "public, max-age=31536000, immutable" if request.path == STYLE_PATH else "no-store"
+    return web.Response(body=_STYLE, content_type="text/css", charset="utf-8", headers={"Cache-Control": kept})
+
+
+@cache
+def _environment(language: str) -> jinja2.Environment:
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(TEMPLATES),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        extensions=["jinja2.ext.i18n"],
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    environment.install_gettext_translations(translations(language), newstyle=True)  # type: ignore[attr-defined]
+    environment.globals.update(
+        style_path=STYLE_PATH,
+        script=Markup(_SCRIPT),  # noqa: S704  # our own file
+        languages={code: language_name(code) for code in LANGUAGES},
+        plots=plots,
+        waits=waits,
+        wording=wording,
+    )
+    return environment

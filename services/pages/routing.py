@@ -1,0 +1,273 @@
+"""Declares pages, and serves them.
+
+    Page("/orders/{id}", show_order, Who.SIGNED_IN, actions={"cancel": cancel_order}, changes=order_changes)
+
+Each page has one address, which takes three kinds of request:
+
+- **GET** calls `show`, which returns a `View`.
+- **POST** is a form of this page. Its field `do` names one of `actions`. If the action succeeds, the browser is sent to
+  the address that it returns, or back to the page. If it is refused, the page is shown again, with the reason and with
+  all that the visitor has typed.
+- **GET with `Accept: text/event-stream`** sends the page again whenever `changes` yields (`live.py`).
+
+A form is accepted only with the token of the visitor's cookie, and only if the browser does not say that another site
+has sent it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from enum import Enum, auto
+from functools import partial
+from typing import Final
+from urllib.parse import parse_qsl, quote
+
+import aiohttp
+import msgspec
+import structlog
+from aiohttp import BodyPartReader, web
+from aiohttp.http_exceptions import HttpProcessingError
+from msgspec import Struct
+
+import kvstore
+from services.catalogue.pictures import PICTURE_BYTES_MAX
+from services.pages.backend import Refusal
+from services.pages.cookie import Cookies, Memory
+from services.pages.live import Streams
+from services.pages.reader import LANGUAGES
+from services.pages.rendering import View, read_style
+from services.pages.visit import Site, Visit
+from services.problems import Problem
+from services.web.answers import NOTES
+from services.web.bodies import BODY_BYTES_MAX
+from services.web.client_addresses import counted_client
+from services.web.in_flight import read_body
+from services.web.limits import Limit
+from services.web.serve import is_loopback
+
+Show = Callable[[Visit], Awaitable[View | web.Response]]
+Action = Callable[[Visit], Awaitable[str | web.Response | None]]
+
+_FIELDS_MAX: Final = 300  # the receipt of a return has two for each of 100 lines
+_UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
+_UPLOADS_MAX: Final = 8  # at once; together they hold 64 MiB
+_TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired"})
+
+log = structlog.get_logger("services.pages")
+
+
+class Who(Enum):
+    """The visitors to whom a page is shown. The services check each call again."""
+
+    ANYONE = auto()
+    SIGNED_IN = auto()
+    STAFF = auto()
+
+
+class Page(Struct, frozen=True):
+    """One declaration. If `is_file` is true, the answer is for caches, and never changes the cookie."""
+
+    path: str
+    show: Show
+    who: Who = Who.ANYONE
+    actions: Mapping[str, Action] = {}
+    changes: Callable[[Visit], AsyncGenerator[None, None]] | None = None
+    is_file: bool = False
+
+
+def redirect(address: str) -> web.Response:
+    """Return the answer that sends the browser to another address."""
+    return web.Response(status=303, headers={"Location": address})
+
+
+class Router:
+    """Serves pages. Make one per process, and set `session` before the first request."""
+
+    session: aiohttp.ClientSession
+
+    def __init__(self, site: Site, limit: Limit | None) -> None:
+        self._site = site
+        self._limit = limit
+        self._cookies = Cookies(site.secret)
+        self._streams = Streams()
+        self._uploads = 0
+
+    def routes(self, pages: list[Page]) -> list[web.RouteDef]:
+        """Return the routes of these pages, of the stylesheet, and of the page for all other addresses."""
+        routes = [web.get("/style-{hash}.css", read_style)]
+        for page in (*pages, Page("/{other:.*}", _no_such_page)):
+            routes.append(web.route("*", page.path, partial(self._serve, page)))
+        return routes
+
+    async def _serve(self, page: Page, request: web.Request) -> web.StreamResponse:
+        is_https = request.secure or self._site.public_url.startswith("https:")
+        memory = self._cookies.read(request, is_https=is_https)
+        before = msgspec.msgpack.encode(memory)
+        visit = Visit(request, self._site, self.session, memory or Memory())
+
+        def remember(response: web.StreamResponse) -> None:
+            # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
+            may_write = not page.is_file and (memory is not None or request.method != "POST")
+            if may_write and msgspec.msgpack.encode(visit.memory) != before:
+                self._cookies.write(response, visit.memory, is_https=is_https)
+
+        response: web.StreamResponse
+        try:
+            await self._admit(page, visit)
+            if page.changes is not None and request.method == "GET" and _wants_stream(request):
+                _check_who(page, visit)
+                return await self._streams.serve(visit, page.show, page.changes(visit), remember)
+            response = await self._answer(page, visit)
+        except Exception as error:
+            response = _failure(visit, _refusal_of(error, visit))
+        remember(response)
+        return response
+
+    async def _admit(self, page: Page, visit: Visit) -> None:
+        """Check the request, read its form, and renew the visitor's token. Raises `Refusal` or `Problem`."""
+        request = visit.request
+        if request.method not in ("GET", "HEAD", "POST"):
+            raise Refusal("method_not_allowed", 405)
+        # A stranger's site can give its own name the address 127.0.0.1. Then its scripts could press the buttons.
+        if self._site.is_demo and not is_loopback(request.host.rpartition(":")[0].strip("[]") or request.host):
+            raise Refusal("wrong_host", 421)
+        if page.is_file:
+            return
+        if self._limit is not None:
+            self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
+        if request.method == "POST":
+            await self._read_form(visit)
+        try:
+            await visit.renew()
+        except Refusal as refusal:
+            if not refusal.is_passing:  # otherwise go on: the page of the cluster also works without the services
+                raise
+
+    async def _answer(self, page: Page, visit: Visit) -> web.Response:
+        if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
+            visit.memory.language = visit.parameter("lang")
+            return redirect(visit.link(lang=None))
+        try:
+            return await _run(page, visit)
+        except Refusal as refusal:
+            if refusal.code not in _TOKEN_REFUSED:
+                raise
+        if page.is_file:
+            visit.set_user(None)
+        else:
+            await visit.renew(at_once=True)  # the signing key was dropped, or the session has ended
+        return await _run(page, visit)
+
+    async def _read_form(self, visit: Visit) -> None:
+        request = visit.request
+        if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
+            raise Refusal("foreign_form", 403)
+        try:
+            if visit.is_staff and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
+                await self._read_upload(visit)
+            else:
+                text = (await read_body(request)).decode(errors="replace")
+                visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
+        except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):
+            raise Refusal("malformed_request", 400) from None
+        if not hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode()):
+            visit.form = {}
+            raise Refusal("foreign_form", 403)
+
+    async def _read_upload(self, visit: Visit) -> None:
+        """Read a form with a file. Of a file that is too large, only the first bytes beyond the limit are read."""
+        if self._uploads >= _UPLOADS_MAX:
+            raise Refusal("overloaded", 503)
+        self._uploads += 1
+        try:
+            async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
+                parts = await visit.request.multipart()
+                for _ in range(_FIELDS_MAX):
+                    part = await parts.next()
+                    if not isinstance(part, BodyPartReader):
+                        return
+                    if part.filename is not None:  # the file is the last field of its form
+                        visit.upload = await _read_part(part, PICTURE_BYTES_MAX)
+                        return
+                    visit.form[part.name or ""] = (await _read_part(part, BODY_BYTES_MAX)).decode(errors="replace")
+        finally:
+            self._uploads -= 1
+
+
+async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
+    content = bytearray()
+    while len(content) <= bytes_max and not part.at_eof():
+        content += await part.read_chunk(BODY_BYTES_MAX)
+    return bytes(content)
+
+
+def _wants_stream(request: web.Request) -> bool:
+    return request.headers.get("Accept") == "text/event-stream"
+
+
+def _check_who(page: Page, visit: Visit) -> None:
+    if page.who is not Who.ANYONE and visit.user is None:
+        raise Refusal("authentication_required", 401)
+    if page.who is Who.STAFF and not visit.is_staff:
+        raise Refusal("forbidden", 403)
+
+
+async def _run(page: Page, visit: Visit) -> web.Response:
+    """Do the action of the form, if there is one, and return the answer. Raises `Refusal`."""
+    _check_who(page, visit)
+    if visit.request.method == "POST":
+        action = page.actions.get(visit.text("do"))
+        if action is None:
+            raise Refusal("malformed_request", 400)
+        try:
+            done = await action(visit)
+        except Refusal as refusal:
+            if (
+                refusal.code in _TOKEN_REFUSED
+                or refusal.code == "authentication_required"
+                or _can_repeat(visit, refusal)
+            ):
+                raise
+            visit.refusal = refusal
+        else:
+            return done if isinstance(done, web.Response) else redirect(done or visit.link())
+    shown = await page.show(visit)
+    if isinstance(shown, web.Response):
+        return shown
+    # A browser would ask for a password of its own at 401.
+    status = 200 if visit.refusal is None else 403 if visit.refusal.status == 401 else visit.refusal.status
+    return shown.response(visit, status)
+
+
+def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
+    """Return whether the visitor is offered to send the same form again, with the same idempotency key. A password or a
+    file is never written into a page."""
+    has_secret = bool(visit.upload) or any("password" in name for name in visit.form)
+    return refusal.is_passing and bool(visit.form) and not has_secret
+
+
+def _refusal_of(error: Exception, visit: Visit) -> Refusal:
+    if isinstance(error, Refusal):
+        return error
+    if isinstance(error, Problem):
+        return Refusal(error.code, error.kind.status, error.detail)
+    if isinstance(error, web.HTTPRequestEntityTooLarge):
+        return Refusal("body_too_large", 413)
+    if isinstance(error, kvstore.Unavailable):
+        return Refusal("store_unavailable", 503, is_passing=True)
+    log.error("unexpected error", path=visit.request.path, request_id=visit.request[NOTES].request_id, exc_info=error)
+    return Refusal("internal", 500)
+
+
+def _failure(visit: Visit, refusal: Refusal) -> web.Response:
+    if refusal.code == "authentication_required" or refusal.code in _TOKEN_REFUSED:
+        return redirect(f"/sign-in?next={quote(visit.link(), safe='/')}")
+    request_id = visit.request[NOTES].request_id
+    view = View("failure.html", refusal=refusal, can_repeat=_can_repeat(visit, refusal), request_id=request_id)
+    return view.response(visit, refusal.status)
+
+
+async def _no_such_page(visit: Visit) -> View:
+    raise Refusal("not_found", 404)

@@ -1,0 +1,155 @@
+"""The pages of a user's own account: orders, addresses, sign-in and sessions, export and erasure."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from services.orders.bodies import OrderBody
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.shop.orders import ID, saved_addresses
+from services.pages.visit import Visit
+from services.pages.wording import N_
+from services.users.address_list import AddressBody
+from services.users.bodies import AccountBody, ErasureBody, SessionList
+from services.web import paging
+
+ORDERS_SHOWN: Final = 20
+_EXPORTED_PAGES_MAX: Final = 50  # 5,000 orders, some 3 MB. The export says if there are more
+_ME: Final = "/v1/users/me"
+
+
+async def _orders(visit: Visit, limit: int, after: str | None) -> paging.Page[OrderBody]:
+    assert visit.user is not None
+    user_id = visit.user.user_id  # without it, staff would get the orders of everybody
+    return await visit.orders.get(
+        "/v1/orders", paging.Page[OrderBody], limit=limit, user_id=user_id, starting_after=after
+    )
+
+
+async def show_orders(visit: Visit) -> View:
+    return View("shop/account_orders.html", page=await _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
+
+
+# --- addresses --------------------------------------------------------------------------------------------------------
+
+
+async def show_addresses(visit: Visit) -> View:
+    return View("shop/account_addresses.html", addresses=await saved_addresses(visit))
+
+
+async def add_address(visit: Visit) -> None:
+    await visit.users.send("POST", f"{_ME}/addresses", visit.address())
+    visit.say(N_("The address is saved."))
+
+
+async def delete_address(visit: Visit) -> None:
+    await visit.users.send("DELETE", f"{_ME}/addresses/{visit.name('address')}")
+    visit.say(N_("The address is deleted."))
+
+
+async def show_address(visit: Visit) -> View:
+    reply = await visit.users.send("GET", f"{_ME}/addresses/{visit.part('id')}")
+    return View("shop/account_address.html", address=reply.decoded(AddressBody), etag=reply.headers["ETag"])
+
+
+async def change_address(visit: Visit) -> str:
+    headers = {"If-Match": visit.header_value("etag")}
+    await visit.users.send("PUT", f"{_ME}/addresses/{visit.part('id')}", visit.address(), headers=headers)
+    visit.say(N_("The address is saved."))
+    return "/account/addresses"
+
+
+# --- name, email, password, sessions ----------------------------------------------------------------------------------
+
+
+async def show_settings(visit: Visit) -> View:
+    me, sessions = await asyncio.gather(visit.users.send("GET", _ME), visit.users.get("/v1/sessions", SessionList))
+    account, etag = me.decoded(AccountBody), me.headers["ETag"]
+    return View("shop/account_settings.html", account=account, etag=etag, sessions=sessions.data)
+
+
+async def change_profile(visit: Visit) -> None:
+    body = {"name": visit.text("name"), "age": visit.number("age")}
+    await visit.users.send("PATCH", _ME, body, headers={"If-Match": visit.header_value("etag")})
+    visit.say(N_("Your changes are saved."))
+
+
+async def change_password(visit: Visit) -> None:
+    body = {name: visit.password(name) for name in ("old_password", "new_password")}
+    await visit.users.send("POST", f"{_ME}/password", body)
+    visit.say(N_("Your password is changed. Your other devices are signed out."))
+
+
+async def change_email(visit: Visit) -> None:
+    await visit.users.send("POST", f"{_ME}/email", {"email": visit.text("email"), "password": visit.password()})
+    visit.say(N_("A mail with a code is on its way to the new address."))
+
+
+async def confirm_email(visit: Visit) -> None:
+    await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
+    visit.say(N_("Your email is changed."))
+
+
+async def end_session(visit: Visit) -> None:
+    await visit.users.send("DELETE", f"/v1/sessions/{visit.name('session')}")
+    visit.say(N_("The device is signed out."))
+
+
+async def end_other_sessions(visit: Visit) -> None:
+    await visit.users.send("DELETE", "/v1/sessions")
+    visit.say(N_("Your other devices are signed out."))
+
+
+# --- export and erasure -----------------------------------------------------------------------------------------------
+
+
+async def show_data(visit: Visit) -> View:
+    return View("shop/account_data.html")
+
+
+async def export(visit: Visit) -> web.Response:
+    """Answer with a file that has the account and its orders."""
+    account = await visit.users.send("GET", f"{_ME}/export")
+    orders: list[OrderBody] = []
+    after = None
+    for _ in range(_EXPORTED_PAGES_MAX):
+        page = await _orders(visit, 100, after)
+        orders += page.data
+        if (after := page.next_cursor) is None:
+            break
+    exported = {"account": msgspec.Raw(account.body), "orders": orders, "has_more_orders": after is not None}
+    return web.Response(
+        body=msgspec.json.format(msgspec.json.encode(exported)),
+        content_type="application/json",
+        headers={"Content-Disposition": 'attachment; filename="account.json"'},
+    )
+
+
+async def erase(visit: Visit) -> str:
+    erased = (await visit.users.send("POST", f"{_ME}/erasure", {"password": visit.password()})).decoded(ErasureBody)
+    visit.forget_user()
+    visit.say(N_("Your account is erased. By %(time)s it is also gone from our backups."),
+              time=visit.reader.moment(erased.free_by))  # fmt: skip
+    return "/"
+
+
+_SETTINGS: Final = {
+    "profile": change_profile,
+    "password": change_password,
+    "email": change_email,
+    "confirm": confirm_email,
+    "end": end_session,
+    "end-others": end_other_sessions,
+}
+PAGES: Final = [
+    Page("/account", show_orders, Who.SIGNED_IN),
+    Page("/account/addresses", show_addresses, Who.SIGNED_IN, {"add": add_address, "delete": delete_address}),
+    Page(f"/account/addresses/{ID}", show_address, Who.SIGNED_IN, {"save": change_address}),
+    Page("/account/settings", show_settings, Who.SIGNED_IN, _SETTINGS),
+    Page("/account/data", show_data, Who.SIGNED_IN, {"export": export, "erase": erase}),
+]

@@ -1,0 +1,167 @@
+"""The checkout, and the page of a customer's order.
+
+A worker sends a payment to the provider, so its result comes a moment after the form. The pages wait for this moment.
+So the customer goes straight to the bank or to the paid order, also without JavaScript. If the result takes longer, the
+order's page says what it waits for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import aclosing, suppress
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from services.orders.bodies import OrderBody, PaymentBody
+from services.orders.states import IN_FLIGHT, PaymentState
+from services.pages.backend import Refusal
+from services.pages.order_view import (
+    cancel_order,
+    change_address,
+    order_changes,
+    order_path,
+    read_parts,
+    request_return,
+)
+from services.pages.rendering import View
+from services.pages.routing import Page, Who, redirect
+from services.pages.shop.cart import products_of, read_cart
+from services.pages.visit import ADDRESS_FIELDS, Visit
+from services.pages.wording import N_
+from services.users.address_list import AddressBody
+from services.users.addresses import PostalAddress
+from services.web import paging
+
+ID: Final = "{id:[0-9]+}"
+_RESULT_WITHIN_S: Final = 4.0  # a provider usually answers within two seconds
+_PICTURES_MAX: Final = 10  # each needs a request. Further lines of an order have no picture
+_AT_THE_PROVIDER: Final = IN_FLIGHT - {PaymentState.REQUIRES_ACTION} | {PaymentState.AUTHORISED}
+# The test cards of the sandbox provider. With a real provider, its own form gives the token (docs/pages.md).
+CARDS: Final = (
+    ("tok_ok", "4242", N_("Pays at once")),
+    ("tok_requires_action", "3220", N_("The bank asks you to confirm (3-D Secure)")),
+    ("tok_declined", "0002", N_("The bank declines it")),
+)
+
+
+async def saved_addresses(visit: Visit) -> list[AddressBody]:
+    """Return all addresses of the user's account. Raises `Refusal`."""
+    return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
+
+
+async def show_checkout(visit: Visit) -> View | web.Response:
+    view, addresses = await asyncio.gather(read_cart(visit), saved_addresses(visit))
+    if view.cart is None or not view.cart.can_be_ordered:
+        return View("shop/cart.html", view=view) if visit.refusal is not None else redirect("/cart")
+    return View("shop/checkout.html", view=view, addresses=addresses, cards=CARDS)
+
+
+async def place_order(visit: Visit) -> str:
+    """Order the cart as the customer saw it, and pay."""
+    is_new_address = visit.text("address") in ("", "new")
+    if is_new_address:
+        ship_to = visit.address()
+    else:
+        saved = await visit.users.get(f"/v1/users/me/addresses/{visit.name('address')}", PostalAddress)
+        ship_to = msgspec.structs.asdict(saved)
+    body = {
+        "cart_id": visit.number("cart_id"),
+        "cart_version": visit.number("cart_version"),
+        "expected_total": visit.number("total"),
+        "expected_currency": visit.text("currency"),
+        "ship_to": {name: ship_to[name] for name in ADDRESS_FIELDS},
+    }
+    reply = await visit.command("/v1/orders", body)
+    order = reply.decoded(OrderBody)
+    visit.memory.cart_pieces = 0
+    visit.say(N_("Thank you. Your order is placed."))
+    if is_new_address and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
+        try:
+            await visit.users.send("POST", "/v1/users/me/addresses", ship_to)
+        except Refusal:
+            visit.say(N_("Your order is placed, but the address could not be saved in your account."))
+    try:
+        return await _pay(visit, str(order.id)) if order.total else f"/orders/{order.id}"
+    except Refusal as refusal:
+        if refusal.is_passing:
+            raise
+        visit.say(N_("Your order is placed, but it is not paid yet."))
+        return f"/orders/{order.id}"
+
+
+async def pay(visit: Visit) -> str:
+    return await _pay(visit, visit.part("id"))
+
+
+async def _pay(visit: Visit, order_id: str) -> str:
+    """Begin a payment. Return the address of the customer's next page."""
+    page = f"/orders/{order_id}"
+    body = {"token": visit.text("card"), "return_url": f"{visit.origin}{page}/from-bank"}
+    payment = (await visit.command(f"/v1/orders/{order_id}/payments", body)).decoded(PaymentBody)
+    payment = await _result(visit, payment, _AT_THE_PROVIDER)
+    if payment.state is PaymentState.FAILED:
+        visit.memory.notice = ""  # the order's page says what has happened
+    return f"{page}/to-bank" if payment.state is PaymentState.REQUIRES_ACTION else page
+
+
+async def _result(visit: Visit, payment: PaymentBody, passing: frozenset[PaymentState]) -> PaymentBody:
+    """Return the payment when it has left the states `passing`. After a few seconds, return it as it is."""
+    path = f"/v1/orders/{payment.order_id}"
+    with suppress(TimeoutError, Refusal):  # the payment goes on without us, and the order's page shows it
+        async with (
+            asyncio.timeout(_RESULT_WITHIN_S),
+            aclosing(visit.orders.changes(f"{path}/events/stream")) as changes,
+        ):
+            async for _ in changes:
+                payment = await visit.orders.get(f"{path}/payments/{payment.attempt}", PaymentBody)
+                if payment.state not in passing:
+                    break
+    return payment
+
+
+async def _waiting_for_customer(visit: Visit) -> PaymentBody | None:
+    payments = await visit.orders.get(order_path(visit, "/payments"), list[PaymentBody])
+    return next((one for one in payments if one.state is PaymentState.REQUIRES_ACTION), None)
+
+
+async def go_to_bank(visit: Visit) -> web.Response:
+    """Send the customer to the bank's page. A form may only lead to our own site, so this is not a redirect."""
+    payment = await _waiting_for_customer(visit)
+    if payment is None or not re.fullmatch(r"https?://[!-~]+", payment.action_url or ""):
+        return redirect(f"/orders/{visit.part('id')}")
+    visit.memory.notice = ""
+    response = View("shop/to_bank.html", address=payment.action_url).response(visit)
+    response.headers["Refresh"] = f"0; url={payment.action_url}"
+    return response
+
+
+async def come_from_bank(visit: Visit) -> web.Response:
+    """Have the provider asked for the result now. Anybody may cause that: it changes nothing else."""
+    payment = await _waiting_for_customer(visit)
+    if payment is not None:
+        path = order_path(visit, f"/payments/{payment.attempt}/complete")
+        await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
+        await _result(visit, payment, _AT_THE_PROVIDER | {PaymentState.REQUIRES_ACTION})
+    return redirect(f"/orders/{visit.part('id')}")
+
+
+async def show_order(visit: Visit) -> View:
+    order, ship_to = await asyncio.gather(
+        visit.orders.get(order_path(visit), OrderBody), visit.orders.find(order_path(visit, "/ship-to"), PostalAddress)
+    )
+    view, products = await asyncio.gather(
+        read_parts(visit, order, ship_to), products_of(visit, [line.sku for line in order.lines[:_PICTURES_MAX]])
+    )
+    return View("shop/order.html", view=view, products=products, cards=CARDS)
+
+
+_ORDER_ACTIONS: Final = {"pay": pay, "cancel": cancel_order, "address": change_address, "return": request_return}
+PAGES: Final = [
+    Page("/checkout", show_checkout, Who.SIGNED_IN, {"order": place_order}),
+    Page(f"/orders/{ID}", show_order, Who.SIGNED_IN, _ORDER_ACTIONS, order_changes),
+    Page(f"/orders/{ID}/to-bank", go_to_bank, Who.SIGNED_IN),
+    Page(f"/orders/{ID}/from-bank", come_from_bank, Who.SIGNED_IN),
+]

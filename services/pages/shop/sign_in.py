@@ -1,0 +1,86 @@
+"""Sign in and out, register, and set a forgotten password."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.routing import Page, redirect
+from services.pages.shop.cart import move_guest_cart
+from services.pages.visit import Visit, own_address
+from services.pages.wording import N_
+from services.users.bodies import AccountBody, SessionBody
+from services.web.tokens import Role
+
+
+async def show_sign_in(visit: Visit) -> View:
+    return View("shop/sign_in.html")
+
+
+async def show_registration(visit: Visit) -> View:
+    return View("shop/register.html")
+
+
+async def show_recovery(visit: Visit) -> View:
+    return View("shop/recovery.html")
+
+
+async def sign_in(visit: Visit) -> str:
+    credentials = {"email": visit.text("email"), "password": visit.password()}
+    granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
+    lines = visit.memory.guest_cart
+    visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
+    visit.take_tokens(granted, Role.CUSTOMER)
+    visit.take_tokens(granted, (await visit.users.get("/v1/users/me", AccountBody)).role)
+    await move_guest_cart(visit, lines)
+    return own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
+
+
+async def register(visit: Visit) -> str:
+    body = {"email": visit.text("email"), "password": visit.password(), "name": visit.text("name")}
+    await visit.users.send("POST", "/v1/users", {**body, "age": visit.number("age")})
+    following = await sign_in(visit)
+    if not visit.memory.notice:
+        visit.say(N_("Welcome. Your account is ready."))
+    return following
+
+
+async def sign_out(visit: Visit) -> str:
+    """End the session. Even if the user service does not answer, the browser must forget its tokens."""
+    notice = N_("You are signed out.")
+    try:
+        if visit.user is not None:
+            await visit.users.send("DELETE", "/v1/sessions/current")
+    except Refusal as refusal:
+        if refusal.status != 401:
+            notice = N_("This browser is signed out. The session stays in your list until you end it there.")
+    visit.forget_user()
+    visit.say(notice)
+    return "/"
+
+
+async def ask_for_code(visit: Visit) -> None:
+    await visit.users.send("POST", "/v1/password-resets", {"email": visit.text("email")})
+    visit.say(N_("If this email has an account, a mail with a code is on its way."))
+
+
+async def set_password(visit: Visit) -> str:
+    body = {"token": visit.text("token"), "password": visit.password()}
+    await visit.users.send("POST", "/v1/password-resets/completion", body)
+    visit.say(N_("Your new password is set. Sign in with it."))
+    return "/sign-in"
+
+
+async def _to_shop(visit: Visit) -> web.Response:
+    return redirect("/")
+
+
+PAGES: Final = [
+    Page("/sign-in", show_sign_in, actions={"sign-in": sign_in}),
+    Page("/sign-out", _to_shop, actions={"sign-out": sign_out}),
+    Page("/register", show_registration, actions={"register": register}),
+    Page("/recovery", show_recovery, actions={"ask": ask_for_code, "set": set_password}),
+]

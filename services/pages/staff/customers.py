@@ -1,0 +1,77 @@
+"""The back office's accounts. Staff read them, and admins also change them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from services.orders.bodies import OrderBody
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.shop.orders import ID
+from services.pages.visit import Visit
+from services.pages.wording import N_, ROLES
+from services.users.bodies import AccountForStaffBody
+from services.web import paging
+
+_ACCOUNTS_SHOWN: Final = 25
+_ORDERS_SHOWN: Final = 10  # a link leads to the others
+
+
+async def show_customers(visit: Visit) -> View:
+    email = visit.parameter("email")
+    filters = {"email": email} if email else {"role": visit.parameter("role")}  # the service takes only one of them
+    after = visit.parameter("starting_after")
+    try:
+        page = await visit.users.page(
+            "/v1/users", paging.Page[AccountForStaffBody], _ACCOUNTS_SHOWN, starting_after=after, **filters
+        )
+    except Refusal as refusal:
+        if refusal.code != "invalid_parameter":
+            raise
+        visit.refusal, page = refusal, paging.Page([], False, None)
+    return View("staff/customers.html", page=page, roles=_roles(visit))
+
+
+async def show_customer(visit: Visit) -> View:
+    account, orders = await asyncio.gather(
+        visit.users.get(_path(visit), AccountForStaffBody),
+        visit.orders.get("/v1/orders", paging.Page[OrderBody], user_id=visit.part("id"), limit=_ORDERS_SHOWN),
+    )
+    return View("staff/customer.html", account=account, orders=orders, roles=_roles(visit))
+
+
+def _roles(visit: Visit) -> list[tuple[str, str]]:
+    return [(role, visit.reader.text(name)) for role, name in ROLES.items()]
+
+
+def _path(visit: Visit, rest: str = "") -> str:
+    return f"/v1/users/{visit.part('id')}{rest}"
+
+
+async def change_role(visit: Visit) -> None:
+    await visit.users.send("PUT", _path(visit, "/role"), {"role": visit.text("role")})
+    visit.say(N_("The role is changed."))
+
+
+async def block(visit: Visit) -> None:
+    await visit.users.send("PUT", _path(visit, "/block"), {"reason": visit.text("reason")})
+    visit.say(N_("The account is blocked."))
+
+
+async def unblock(visit: Visit) -> None:
+    await visit.users.send("DELETE", _path(visit, "/block"))
+    visit.say(N_("The account is no longer blocked."))
+
+
+async def end_sessions(visit: Visit) -> None:
+    await visit.users.send("DELETE", _path(visit, "/sessions"))
+    visit.say(N_("All devices of this account are signed out."))
+
+
+_ACTIONS: Final = {"role": change_role, "block": block, "unblock": unblock, "sign-out": end_sessions}
+PAGES: Final = [
+    Page("/staff/customers", show_customers, Who.STAFF),
+    Page(f"/staff/customers/{ID}", show_customer, Who.STAFF, _ACTIONS),
+]

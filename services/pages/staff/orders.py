@@ -1,0 +1,189 @@
+"""The back office's list of orders, and one order with all that staff can do with it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from services.orders.bodies import NoteBody, OrderBody, StaffOrderBody
+from services.orders.draft import EXPIRY_STEP, PAYMENT_STEP, REFUND_STEP
+from services.orders.states import OrderState
+from services.pages.backend import Refusal
+from services.pages.order_view import (
+    cancel_order,
+    change_address,
+    order_changes,
+    order_path,
+    read_parts,
+    request_return,
+)
+from services.pages.rendering import View
+from services.pages.routing import Action, Page, Who
+from services.pages.shop.orders import ID
+from services.pages.staff.overview import STEP_ACTIONS, day_of
+from services.pages.visit import Visit
+from services.pages.wording import N_, STATES, WORK_LISTS
+from services.store.ids import parse_order_number
+from services.users.bodies import AccountForStaffBody
+from services.web import paging
+from services.work.api import ParkedStepBody, WaitingStepBody
+
+_ORDERS_SHOWN: Final = 25
+_STEPS_READ: Final = 100  # if more steps have failed, an order's page may miss its own. The page of steps has all
+
+
+async def show_orders(visit: Visit) -> View:
+    words, waits_for = visit.parameter("q"), visit.parameter("waits_for")
+    first_day, last_day = day_of(visit, "from"), day_of(visit, "to")
+    filters = {
+        "email" if "@" in words else "number" if parse_order_number(words) is not None else "sku": words,
+        "state": visit.parameter("state"),
+        "user_id": visit.parameter("user_id"),
+        "placed_from": visit.reader.midnight(first_day) if first_day else None,
+        "placed_to": visit.reader.midnight(last_day, 1) if last_day else None,
+        "starting_after": visit.parameter("starting_after"),
+        **({"needs_attention": "true"} if waits_for == "attention" else {"waits_for": waits_for}),
+    }
+    try:
+        page = await visit.orders.page("/v1/orders", paging.Page[OrderBody], _ORDERS_SHOWN, **filters)
+    except Refusal as refusal:
+        if refusal.code != "invalid_parameter":
+            raise
+        visit.refusal, page = refusal, paging.Page([], False, None)
+    text = visit.reader.text
+    return View(
+        "staff/orders.html",
+        page=page,
+        state_options=[(state, text(STATES[state][0])) for state in OrderState],
+        work_options=[
+            (name, text(words)) for name, words in {"attention": N_("Needs attention"), **WORK_LISTS}.items()
+        ],
+    )
+
+
+async def show_order(visit: Visit) -> View:
+    details = await visit.orders.get(order_path(visit, "/details"), StaffOrderBody)
+    order = details.order
+    view, notes, customer, parked, waiting = await asyncio.gather(
+        read_parts(visit, order, details.ship_to, details.attention_codes),
+        visit.orders.get(order_path(visit, "/notes"), list[NoteBody]),
+        visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody),
+        visit.orders.get("/v1/parked-steps", paging.Page[ParkedStepBody], limit=_STEPS_READ),
+        visit.orders.get("/v1/waiting-steps", paging.Page[WaitingStepBody], limit=_STEPS_READ),
+    )
+
+    def is_ours(step: ParkedStepBody | WaitingStepBody) -> bool:
+        return step.kind in (PAYMENT_STEP, REFUND_STEP, EXPIRY_STEP) and step.subject.split("-")[0] == str(order.id)
+
+    return View(
+        "staff/order.html",
+        view=view,
+        notes=notes,
+        customer=customer,
+        parked=list(filter(is_ours, parked.data)),
+        waiting=list(filter(is_ours, waiting.data)),
+    )
+
+
+def _money(visit: Visit, name: str = "amount") -> int:
+    return visit.amount(name, visit.text("currency"))
+
+
+def _part(visit: Visit, kind: str, verb: str) -> str:
+    return order_path(visit, f"/{kind}/{visit.name('number')}/{verb}")
+
+
+async def capture(visit: Visit) -> None:
+    await visit.command(_part(visit, "payments", "capture"), {"amount": _money(visit)})
+    visit.say(N_("The capture is on its way to the provider."))
+
+
+async def refund(visit: Visit) -> None:
+    body = {"amount": _money(visit), "reason": visit.text("reason"), "goodwill": bool(visit.text("goodwill"))}
+    await visit.command(order_path(visit, "/refunds"), body)
+    visit.say(N_("The refund is on its way to the provider."))
+
+
+async def ship(visit: Visit) -> None:
+    body = {"lines": visit.pieces(), "carrier": visit.text("carrier"), "tracking": visit.text("tracking")}
+    await visit.command(order_path(visit, "/shipments"), body)
+    visit.say(N_("The parcel is shipped."))
+
+
+async def deliver(visit: Visit) -> None:
+    await visit.command(_part(visit, "shipments", "deliver"))
+    visit.say(N_("The parcel is marked as delivered."))
+
+
+async def lose(visit: Visit) -> None:
+    await visit.command(_part(visit, "shipments", "lose"), {"lines": visit.pieces(), "reason": visit.text("reason")})
+    visit.say(N_("The pieces are marked as lost. Ship them again, or cancel them."))
+
+
+async def take_back(visit: Visit) -> None:
+    body = {"restocked": visit.pieces("restocked", may_be_none=True), "reason": visit.text("reason")}
+    await visit.command(_part(visit, "shipments", "take-back"), body)
+    visit.say(N_("The parcel is taken back."))
+
+
+async def cancel_lines(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/cancel-lines"), {"lines": visit.pieces(), "reason": visit.text("reason")})
+    visit.say(N_("The pieces are cancelled."))
+
+
+async def receive(visit: Visit) -> None:
+    body: dict[str, Any] = {
+        "received": visit.pieces(),
+        "restocked": visit.pieces("restocked", may_be_none=True),
+        "note": visit.text("note"),
+    }
+    if visit.text("refund_amount"):
+        body["refund_amount"] = _money(visit, "refund_amount")
+    await visit.command(_part(visit, "returns", "receive"), body)
+    visit.say(N_("The goods are received."))
+
+
+def _with_note(kind: str, verb: str, notice: str) -> Action:
+    """Return the action of a form that has only a note."""
+
+    async def act(visit: Visit) -> None:
+        await visit.command(_part(visit, kind, verb), {"note": visit.text("note")})
+        visit.say(notice)
+
+    return act
+
+
+async def attend(visit: Visit) -> None:
+    await visit.command(order_path(visit, f"/attended/{visit.name('code')}"))
+    visit.say(N_("It is marked as done."))
+
+
+async def add_note(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/notes"), {"text": visit.text("text")})
+    visit.say(N_("The note is saved."))
+
+
+_ACTIONS: Final[dict[str, Action]] = {
+    "capture": capture,
+    "refund": refund,
+    "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
+    "ship": ship,
+    "deliver": deliver,
+    "lose": lose,
+    "take-back": take_back,
+    "cancel": cancel_order,
+    "cancel-lines": cancel_lines,
+    "address": change_address,
+    "return": request_return,
+    "approve": _with_note("returns", "approve", N_("The return is approved.")),
+    "reject": _with_note("returns", "reject", N_("The return is rejected.")),
+    "close": _with_note("returns", "close", N_("The return is closed.")),
+    "receive": receive,
+    "attend": attend,
+    "note": add_note,
+    **STEP_ACTIONS,
+}
+PAGES: Final = [
+    Page("/staff/orders", show_orders, Who.STAFF),
+    Page(f"/staff/orders/{ID}", show_order, Who.STAFF, _ACTIONS, order_changes),
+]

@@ -1,0 +1,67 @@
+// Keeps a page up to date. The server sends the whole page again whenever it changes (live.py).
+// Only the differences are applied, so the focus, a click in progress, and typed text all survive.
+
+const RETRY_MS = [500, 1000, 2000, 5000];
+
+function update(old, fresh) {
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+    return;
+  }
+  if (old.hasAttribute("data-keep")) return;
+  for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    const value = fresh.getAttribute(name);
+    if (name === "open" || value === old.getAttribute(name)) continue;
+    if (value === null) old.removeAttribute(name);
+    else old.setAttribute(name, value);
+  }
+  // Children are the same if they have the same tag and id.
+  const kind = (node) => `${node.nodeName}#${node.id ?? ""}`;
+  const unused = [...old.childNodes];
+  const wanted = [...fresh.childNodes].map((child) => {
+    const at = unused.findIndex((node) => kind(node) === kind(child));
+    if (at < 0) return child;
+    const [node] = unused.splice(at, 1);
+    update(node, child);
+    return node;
+  });
+  for (const node of unused) node.remove();
+  // Elements stay where they are: one that is moved loses the focus.
+  let next = null;
+  for (const node of wanted.reverse()) {
+    const staysPut = node.parentNode === old && node.nodeType === Node.ELEMENT_NODE &&
+      (!next || node.compareDocumentPosition(next) & Node.DOCUMENT_POSITION_FOLLOWING);
+    if (!staysPut && (node.parentNode !== old || node.nextSibling !== next)) old.insertBefore(node, next);
+    next = node;
+  }
+}
+
+let source = null;
+let timer = 0;
+let failures = 0;
+
+function follow() {
+  clearTimeout(timer);
+  source?.close();
+  // A browser has only six connections to a site, so hidden tabs give theirs back.
+  if (document.hidden) return;
+  source = new EventSource(location.pathname + location.search);
+  source.onmessage = (event) => {
+    failures = 0;
+    document.body.dataset.stream = "open";
+    const page = new DOMParser().parseFromString(event.data, "text/html");
+    update(document.getElementById("content"), page.getElementById("content"));
+  };
+  source.onerror = () => {
+    source.close();
+    if (failures > 0) document.body.dataset.stream = "lost";
+    timer = setTimeout(follow, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
+  };
+}
+
+// A form that somebody uses keeps its text, and also its idempotency key.
+for (const type of ["input", "submit"]) {
+  document.addEventListener(type, (event) => event.target.closest("form")?.setAttribute("data-keep", ""));
+}
+document.addEventListener("visibilitychange", follow);
+follow();

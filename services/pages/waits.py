@@ -1,0 +1,83 @@
+"""Says what an order waits for, and whose turn it is."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+from msgspec import Struct
+
+from services.orders.bodies import OrderBody
+from services.orders.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
+from services.pages.order_view import OrderView, open_pieces, uncaptured
+from services.pages.reader import Reader
+from services.pages.wording import N_
+
+Party = Literal["customer", "shop", "provider", "carrier"]
+
+
+class Wait(Struct, frozen=True):
+    """One thing that has to happen. `party` is the one who has to do it. `text` is in the reader's language."""
+
+    party: Party
+    text: str
+
+
+def in_short(order: OrderBody) -> str:
+    """Return a message for a list: the first thing that the order waits for. It is empty if there is nothing."""
+    if order.state is OrderState.PENDING_PAYMENT:
+        return N_("Payment")
+    if order.state is OrderState.CANCELLING:
+        return N_("Release of the money")
+    if order.return_status is ReturnState.REQUESTED:
+        return N_("Decision on a return")
+    if uncaptured(order):
+        return N_("Capture of the money")
+    if open_pieces(order):
+        return N_("Shipment")
+    if order.return_status in (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED):
+        return N_("Returned goods")
+    return N_("Delivery") if any(line.shipped > line.delivered for line in order.lines) else ""
+
+
+def in_full(view: OrderView, reader: Reader) -> list[Wait]:
+    """Return all that the order waits for."""
+    return [Wait(party, reader.text(message, **values)) for party, message, values in _waits(view, reader)]
+
+
+def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
+    order, payment = view.order, view.payment
+    until: dict[str, object] = {"time": reader.moment(order.expires_at) if order.expires_at else ""}
+    if payment is not None and payment.state is PaymentState.UNKNOWN:
+        yield "provider", N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
+    elif payment is not None and payment.state is PaymentState.VOIDING:
+        yield "provider", N_("The payment provider is releasing the money that it holds."), {}
+    elif view.is_paying:
+        yield "provider", N_("The payment provider is working on the payment. This usually takes a moment."), {}
+    elif order.expires_at and payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
+        yield "customer", N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
+    elif order.expires_at:
+        yield "customer", N_("The order is not paid yet. The goods are reserved until %(time)s."), until
+    elif uncaptured(order):
+        yield "shop", N_("The bank holds the money. The shop has to capture it before it ships."), {}
+    elif view.to_ship and view.ship_to is None:
+        yield "customer", N_("The order needs a delivery address before it can be shipped."), {}
+    elif view.to_ship and view.is_blocked:
+        yield "shop", N_("Money went back at the provider. Check the refunds before the order is shipped."), {}
+    elif view.to_ship:
+        yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": sum(view.to_ship.values())}
+    for shipment in view.shipments:
+        if shipment.state is ShipmentState.SHIPPED:
+            values = {"number": shipment.number, "carrier": shipment.carrier, "tracking": shipment.tracking}
+            yield "carrier", N_("%(carrier)s has parcel %(number)s. Its tracking number is %(tracking)s."), values
+    for one in view.returns:
+        if one.state is ReturnState.REQUESTED:
+            yield "shop", N_("The shop has to approve or reject return %(number)s."), {"number": one.number}
+        elif view.to_come(one):
+            yield "customer", N_("The goods of return %(number)s have not arrived yet."), {"number": one.number}
+    for refund in view.refunds:
+        amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
+        if refund.state is RefundState.PENDING:
+            yield "provider", N_("The payment provider is sending %(amount)s back."), amount
+        elif view.allows(refund, "SETTLE_OUTSIDE") and view.refundable >= refund.amount:
+            yield "shop", N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount

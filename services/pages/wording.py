@@ -1,0 +1,239 @@
+"""The words for the codes of the services: states, events, refusals, and reasons for attention.
+
+`N_` marks a message for the catalogue. It is translated when it is shown. If a newer service sends a code that is
+missing here, the page shows the code, or the service's own English sentence.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.pages.backend import Refusal
+from services.problems import FieldError
+
+
+def N_(message: str) -> str:  # noqa: N802  # gettext's name for this
+    return message
+
+
+# The name of a state, and the colour of its badge. Orders and their parts share some states.
+STATES: Final = {
+    "pending_payment": (N_("Not paid"), "warn"),
+    "confirmed": (N_("Confirmed"), "info"),
+    "completed": (N_("Completed"), "good"),
+    "cancelling": (N_("Being cancelled"), "warn"),
+    "cancelled": (N_("Cancelled"), "plain"),
+    "expired": (N_("Expired"), "plain"),
+    "created": (N_("Begun"), "info"),
+    "authorising": (N_("At the provider"), "info"),
+    "unknown": (N_("No answer yet"), "warn"),
+    "requires_action": (N_("Needs confirmation"), "warn"),
+    "authorised": (N_("Authorised"), "info"),
+    "capturing": (N_("Being captured"), "info"),
+    "partially_captured": (N_("Partly paid"), "warn"),
+    "captured": (N_("Paid"), "good"),
+    "voiding": (N_("Being released"), "warn"),
+    "voided": (N_("Released"), "plain"),
+    "failed": (N_("Failed"), "bad"),
+    "pending": (N_("On its way"), "info"),
+    "succeeded": (N_("Refunded"), "good"),
+    "settled_outside": (N_("Paid in another way"), "good"),
+    "shipped": (N_("Shipped"), "info"),
+    "delivered": (N_("Delivered"), "good"),
+    "lost": (N_("Lost"), "bad"),
+    "returned_to_sender": (N_("Came back"), "warn"),
+    "requested": (N_("Requested"), "warn"),
+    "approved": (N_("Approved"), "info"),
+    "rejected": (N_("Rejected"), "plain"),
+    "partially_received": (N_("Partly received"), "warn"),
+    "received": (N_("Received"), "good"),
+    "closed": (N_("Closed"), "plain"),
+    "leader": (N_("Leader"), "good"),
+    "follower": (N_("Follower"), "plain"),
+    "candidate": (N_("Candidate"), "warn"),
+    "learner": (N_("Learner"), "info"),
+    "down": (N_("Down"), "bad"),
+}
+# An event of a part is told as "Parcel 1: Shipped".
+PARTS: Final = {
+    "payment": N_("Payment %(number)s"),
+    "refund": N_("Refund %(number)s"),
+    "shipment": N_("Parcel %(number)s"),
+    "return": N_("Return %(number)s"),
+}
+ORDER_EVENTS: Final = {
+    "order.pending_payment": N_("The order waits for payment"),
+    "order.confirmed": N_("The order is confirmed"),
+    "order.completed": N_("The order is completed"),
+    "order.cancelling": N_("The order is being cancelled"),
+    "order.cancelled": N_("The order is cancelled"),
+    "order.expired": N_("The time to pay is over"),
+    "order.lines_cancelled": N_("Pieces were cancelled"),
+    "order.lines_lost": N_("Pieces got lost"),
+    "order.address_changed": N_("The delivery address was changed"),
+    "order.needs_attention": N_("The order needs attention"),
+    "order.attended": N_("Staff have seen to the order"),
+}
+# These events would tell a customer nothing.
+EVENTS_FOR_STAFF: Final = frozenset(
+    {"order.needs_attention", "order.attended"}
+    | {f"payment.{state}" for state in ("created", "authorising", "unknown", "authorised", "capturing", "voiding")}
+)
+ROLES: Final = {"customer": N_("Customer"), "staff": N_("Staff"), "admin": N_("Admin")}
+PARTIES: Final = {
+    "customer": N_("Waiting for the customer"),
+    "shop": N_("Waiting for the shop"),
+    "provider": N_("Waiting for the payment provider"),
+    "carrier": N_("Waiting for the carrier"),
+}
+WORK_LISTS: Final = {
+    "return_decision": N_("Returns to decide"),
+    "capture": N_("Money to capture"),
+    "shipment": N_("Orders to ship"),
+    "return_goods": N_("Returns on their way"),
+    "delivery": N_("Parcels on their way"),
+}
+ATTENTION: Final = {
+    "late_capture": N_("The money arrived after the order had ended. Check that it was refunded."),
+    "refund_failed": N_("A refund has failed. Refund again, or pay the customer in another way."),
+    "capture_refused": N_("The provider refused to capture the money. Capture it again, or cancel the order."),
+    "hold_lost": N_("The bank no longer holds the money. The customer has to pay again."),
+    "refunded_at_provider": N_("Somebody refunded money at the provider. Check that before you ship."),
+    "charged_back": N_("The customer's bank took the money back. Check that before you ship."),
+    "given_twice": N_("The customer got the same money back twice. Ask the provider."),
+    "money_came_back": N_("Money that the customer got back has returned to the shop. Check the refunds."),
+    "address_erased": N_("The customer's address is erased. Cancel the pieces that are not shipped."),
+}
+STEP_KINDS: Final = {
+    "payment": N_("Send a payment to the provider"),
+    "refund": N_("Send a refund to the provider"),
+    "expire": N_("End an unpaid order"),
+    "forget-customer": N_("Remove an erased customer from the orders"),
+    "look-at-payments": N_("Compare payments with the provider's books"),
+    "users.forget-activity": N_("Remove the activity of an erased customer"),
+    "users.mail": N_("Send a mail"),
+}
+PAYMENT_FAILURES: Final = {
+    **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
+    "action_refused": N_("The payment was not confirmed at the bank."),
+    "insufficient_funds": N_("The card does not cover the amount."),
+    "expired_card": N_("The card has expired."),
+    "hold_lost": N_("The bank no longer holds the money."),
+}
+LINE_PROBLEMS: Final = {
+    "product_unavailable": N_("This product is no longer for sale. Remove it."),
+    "product_changed": N_("This product has changed. Press Update if you still want it."),
+    "mixed_currencies": N_("This product has another currency than the cart. Remove it."),
+    "total_too_large": N_("The total is too large for one order. Take fewer pieces."),
+    "too_many_pieces": N_("One order cannot have this many pieces. Take fewer."),
+    "insufficient_stock": N_("There are not enough pieces in stock. Take fewer, or remove it."),
+}
+
+_AWAY: Final = N_("The shop does not answer at the moment. Try again in a few seconds.")
+_LATER: Final = N_("There were too many attempts. Wait a few minutes, then try again.")
+_MARKED: Final = N_("Please correct the marked field.")
+_CHANGED: Final = N_("Your cart or a price has changed. Check the new total, then order again.")
+_OUTDATED: Final = N_("Something has changed meanwhile. Check the page, then try again.")
+REFUSALS: Final = {
+    # of the pages themselves
+    "service_away": _AWAY,
+    "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
+    "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
+    "no_pieces": N_("Choose at least one piece."),
+    "guest_cart_full": N_("Sign in to put more products into the cart."),
+    "sku_taken": N_("A product with this SKU exists already."),
+    "unknown_node": N_("The cluster has no such node."),
+    "node_down": N_("This node is down already."),
+    "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
+    "sale_running": N_("A flash sale is running already."),
+    # of the services
+    "not_found": N_("There is nothing at this address, or you may not see it."),
+    "forbidden": N_("Your account may not do this."),
+    "malformed_request": N_("The request is not valid. Open the page again."),
+    "invalid_body": _MARKED,
+    "invalid_parameter": N_("The search is not valid. Check what you have typed."),
+    "body_too_large": N_("This is too large. A picture may have at most 8 MiB."),
+    "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture."),
+    "precondition_failed": N_("Somebody else has changed this meanwhile. Open the page again to see that change."),
+    "idempotency_key_reused": _OUTDATED,
+    "order_state": N_("The state of the order does not allow this any more."),
+    "wrong_credentials": N_("The email or the password is wrong."),
+    "wrong_password": N_("The password is wrong."),
+    "common_password": N_("This password is too easy to guess. Choose another one."),
+    "email_taken": N_("An account with this email exists already."),
+    "account_blocked": N_("This account is blocked. Ask the shop why."),
+    "invalid_mail_token": N_("The code is wrong, or it has expired. Ask for a new one."),
+    "too_many_addresses": N_("You cannot save more addresses. Delete one first."),
+    "email_not_confirmed": N_("This person must first set a new password with a code from a mail."),
+    "last_admin": N_("The shop needs at least one admin."),
+    "admin_account": N_("This account is an admin. Give it another role first."),
+    "product_unavailable": N_("This product is no longer for sale."),
+    "insufficient_stock": N_("There are not enough pieces in stock."),
+    "too_many_pieces": N_("One order cannot have this many pieces. Take fewer."),
+    "too_many_lines": N_("The cart is full. Order it, or remove a product."),
+    "unpaid_limit": N_("You have too many unpaid orders. Pay or cancel one first."),
+    "mixed_currencies": N_("All products of a cart must have the same currency."),
+    "cart_ordered": N_("This cart is ordered already. You find the order in your account."),
+    "payment_in_progress": N_("A payment with this card is in progress already."),
+    "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
+    "not_in_order": N_("The order does not have this many pieces for that."),
+    "too_many_notes": N_("The order cannot have more notes."),
+    "amount_too_large": N_("The amount is too large."),
+    "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),
+    "internal": N_("The shop has made a mistake. Please try again later."),
+    **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
+    **dict.fromkeys(("store_unavailable", "store_full", "overloaded", "shutting_down", "contended"), _AWAY),
+    **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
+}
+_FIELD_ERRORS: Final = {
+    "invalid_name": N_("Use letters from A to Z, digits, dots and hyphens. At most 64."),
+    "invalid_number": N_("Type a whole number."),
+    "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
+    "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
+    "invalid_postal_code": N_("A postal code has letters, digits, spaces and hyphens."),
+    "invalid_category": N_("Use small letters from a to z, digits and hyphens."),
+}
+# These refusals are about one field, though they do not name it.
+_FIELD_OF: Final = {"email_taken": "email", "sku_taken": "sku", "invalid_mail_token": "token"}
+
+
+def refusal_text(refusal: Refusal) -> str:
+    """Return the message for a refusal."""
+    return REFUSALS.get(refusal.code, N_("The shop has refused this."))
+
+
+def field_text(refusal: Refusal, name: str, typed: str) -> str:
+    """Return the message for one field of a refused form. It is empty if the field is right."""
+    if _FIELD_OF.get(refusal.code) == name:
+        return refusal_text(refusal)
+    error = next((error for error in refusal.errors if field_of(error) == name), None)
+    if error is None:
+        return ""
+    if not typed.strip() and "password" not in name:
+        return N_("Fill in this field.")
+    if refusal.code != "invalid_body":
+        return refusal_text(refusal)
+    if name == "email":
+        return N_("This is not an email address.")
+    return _FIELD_ERRORS.get(error.code, N_("This value is not allowed here."))
+
+
+def field_of(error: FieldError) -> str:
+    """Return the name of the field in a form. It is the last part of the pointer into the service's body."""
+    return error.pointer.rpartition("/")[2]
+
+
+def category_name(category: str) -> str:
+    """Return a category as people read it: "Coffee and tea" for `coffee-and-tea`."""
+    return category.replace("-", " ").capitalize()
+
+
+def device_name(user_agent: str) -> str:
+    """Return the browser and the system that a User-Agent names: "Firefox, Linux". Otherwise return the header.
+
+    Browsers also name those from which they descend. So the order of the names matters."""
+    browsers = {"Edg": "Edge", "OPR": "Opera", "Firefox": "Firefox", "Chrome": "Chrome", "Safari": "Safari"}
+    systems = {"Android": "Android", "iPhone": "iPhone", "iPad": "iPad", "Windows": "Windows", "Mac OS": "macOS"}
+    systems["Linux"] = "Linux"
+    found = [next((name for mark, name in names.items() if mark in user_agent), "") for names in (browsers, systems)]
+    return ", ".join(found) if all(found) else user_agent
