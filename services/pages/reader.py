@@ -14,7 +14,7 @@ from decimal import Decimal
 from functools import cache, lru_cache
 from gettext import GNUTranslations, NullTranslations
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 import i18naddress
 from babel import Locale, UnknownLocaleError, dates, numbers, units
@@ -27,7 +27,7 @@ CATALOGUES: Final = Path(__file__).parent / "locale"
 LANGUAGES: Final = ("en", *sorted(path.stem for path in CATALOGUES.glob("*.po")))
 _TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
 _HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages
-_NAME_LAST: Final = frozenset({"zh", "ja", "ko"})  # these readers know addresses that begin with the province
+_NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
 _AMOUNT_CHARS_MAX: Final = 24  # the largest amount has 13 digits
 
 
@@ -50,13 +50,12 @@ class Reader:
         """Return a number of bytes in a unit that suits it."""
         power = min((len(str(size_bytes)) - 1) // 3, 3)
         unit = ("byte", "kilobyte", "megabyte", "gigabyte")[power]
-        return units.format_unit(round(size_bytes / 1000**power, 1), f"digital-{unit}", "short", locale=self._locale)
+        length: Literal["short", "long"] = "short" if power else "long"  # the short form of "2 bytes" is "2 byte"
+        return units.format_unit(round(size_bytes / 1000**power, 1), f"digital-{unit}", length, locale=self._locale)
 
     def money(self, amount: int, currency: str) -> str:
         """Return an amount of minor units with its currency."""
-        return numbers.format_currency(
-            _major(amount, currency), currency, locale=self._locale, decimal_quantization=False
-        )
+        return _money(amount, currency, self._locale)
 
     def amount(self, amount: int, currency: str) -> str:
         """Return an amount of minor units as the reader would type it."""
@@ -79,7 +78,11 @@ class Reader:
     def moment(self, timestamp: str) -> str:
         """Return the day and the time of a service's timestamp."""
         local = datetime.fromisoformat(timestamp).astimezone(self._zone)
-        return f"{self.day(local.date())} {dates.format_time(local, 'short', locale=self._locale)}"
+        return _minute(local.replace(second=0, microsecond=0, tzinfo=None), self._locale)
+
+    def deadline(self, timestamp: str) -> str:
+        """Return a moment with its time zone. A reader in another zone must not miss it."""
+        return f"{self.moment(timestamp)} {datetime.fromisoformat(timestamp).astimezone(self._zone).tzname()}"
 
     def clock(self, timestamp: str | float, length: str = "short") -> str:
         """Return the time of day of a service's timestamp, or of seconds since 1970."""
@@ -103,13 +106,18 @@ class Reader:
         """The country that the reader's browser suggests, or an empty text."""
         return str(self._locale.territory) if self._locale.territory in COUNTRIES else ""
 
-    def countries(self) -> list[tuple[str, str]]:
-        """Return the code and the name of each country, sorted by name."""
+    @property
+    def writes_name_last(self) -> bool:
+        """Whether the reader is used to addresses that begin with the province."""
+        return self._locale.language in _NAME_LAST
+
+    def countries(self) -> tuple[tuple[str, str], ...]:
+        """Return an empty choice, and then the code and the name of each country, sorted by name."""
         return _countries(self.language)
 
     def address(self, address: PostalAddress) -> list[str]:
         """Return the lines of an address, in the order of its country. No part is left out."""
-        layout = _layout(address.country, is_latin=self._locale.language not in _NAME_LAST)
+        layout = _layout(address.country, is_latin=not self.writes_name_last)
         street = f"{address.line1}\n{address.line2}"
         parts = {"%N": address.name, "%A": street, "%C": address.city, "%S": address.region, "%Z": address.postal_code}
         # A line of the layout may also have fixed signs, such as 〒. They belong to its fields.
@@ -156,12 +164,23 @@ def _locale(tag: str) -> Locale | None:
         return _locale(tag.rpartition("-")[0]) if "-" in tag else None
 
 
+@lru_cache(4096)  # Babel needs 0.1 ms, and a list has the same prices again and again
+def _money(amount: int, currency: str, locale: Locale) -> str:
+    return numbers.format_currency(_major(amount, currency), currency, locale=locale, decimal_quantization=False)
+
+
+@lru_cache(4096)  # most events of an order happen in the same minute
+def _minute(moment: datetime, locale: Locale) -> str:
+    day, time = dates.format_date(moment, locale=locale), dates.format_time(moment.time(), "short", locale=locale)
+    return f"{day} {time}"
+
+
 def _major(amount: int, currency: str) -> Decimal:
     return Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
 
 
 @cache
-def _countries(language: str) -> list[tuple[str, str]]:
+def _countries(language: str) -> tuple[tuple[str, str], ...]:
     names = Locale(language).territories
 
     def place(code: str) -> bytes:
@@ -169,7 +188,7 @@ def _countries(language: str) -> list[tuple[str, str]]:
             return str(names[code]).encode("gb18030")
         return unicodedata.normalize("NFKD", names[code]).casefold().encode("ascii", "ignore")
 
-    return [(code, names[code]) for code in sorted(COUNTRIES, key=place)]
+    return (("", ""), *((code, names[code]) for code in sorted(COUNTRIES, key=place)))
 
 
 @cache

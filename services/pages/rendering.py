@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from functools import cache
+from collections.abc import Iterable
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +27,9 @@ _STYLE: Final = (_STATIC / "style.css").read_bytes()
 _SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
 STYLE_PATH: Final = f"/style-{hashlib.sha256(_STYLE).hexdigest()[:12]}.css"
 _SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
+# Only a larger page is compressed, such as an order of 100 lines. The size of a compressed page can betray its secrets
+# to somebody who listens to the network and can put text into the page (BREACH).
+_PLAIN_BYTES_MAX: Final = 64_000
 _HEADERS: Final = {
     "Content-Security-Policy": (
         f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'self'; img-src 'self' data:; "
@@ -53,13 +57,27 @@ class View:
 
     def response(self, visit: Visit, status: int = 200) -> web.Response:
         body = self.html(visit)
-        return web.Response(body=body, status=status, content_type="text/html", charset="utf-8", headers=_HEADERS)
+        response = web.Response(body=body, status=status, content_type="text/html", charset="utf-8", headers=_HEADERS)
+        if len(body) > _PLAIN_BYTES_MAX:
+            response.enable_compression()
+        return response
 
 
 async def read_style(request: web.Request) -> web.Response:
     """Answer with the stylesheet. During an upgrade, a page of another version may ask. It must not keep this one."""
     kept = "public, max-age=31536000, immutable" if request.path == STYLE_PATH else "no-store"
     return web.Response(body=_STYLE, content_type="text/css", charset="utf-8", headers={"Cache-Control": kept})
+
+
+def _option_list(options: Iterable[tuple[str, str]], chosen: str) -> Markup:
+    """Return the HTML of a list to choose from. `options` are pairs of a value and its text."""
+    option = Markup('<option value="{}"').format(chosen)
+    return _options(tuple(options)).replace(option, option + " selected")
+
+
+@lru_cache(64)  # the page of an order has a list of 250 countries
+def _options(options: tuple[tuple[str, str], ...]) -> Markup:
+    return Markup().join(Markup('<option value="{}">{}</option>').format(*option) for option in options)
 
 
 @cache
@@ -78,6 +96,7 @@ def _environment(language: str) -> jinja2.Environment:
         style_path=STYLE_PATH,
         script=Markup(_SCRIPT),  # noqa: S704  # our own file
         languages={code: language_name(code) for code in LANGUAGES},
+        option_list=_option_list,
         plots=plots,
         waits=waits,
         wording=wording,

@@ -47,7 +47,7 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
     order, payment = view.order, view.payment
-    until: dict[str, object] = {"time": reader.moment(order.expires_at) if order.expires_at else ""}
+    until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
     if payment is not None and payment.state is PaymentState.UNKNOWN:
         yield "provider", N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
     elif payment is not None and payment.state is PaymentState.VOIDING:
@@ -68,13 +68,17 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": sum(view.to_ship.values())}
     for shipment in view.shipments:
         if shipment.state is ShipmentState.SHIPPED:
-            values = {"number": shipment.number, "carrier": shipment.carrier, "tracking": shipment.tracking}
-            yield "carrier", N_("%(carrier)s has parcel %(number)s. Its tracking number is %(tracking)s."), values
+            values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}
+            yield "carrier", N_("A parcel is on its way with %(carrier)s. Its tracking number is %(tracking)s."), values
     for one in view.returns:
         if one.state is ReturnState.REQUESTED:
-            yield "shop", N_("The shop has to approve or reject return %(number)s."), {"number": one.number}
+            yield "shop", N_("The shop has to approve or reject a request (return %(number)s)."), {"number": one.number}
         elif view.to_come(one):
-            yield "customer", N_("The goods of return %(number)s have not arrived yet."), {"number": one.number}
+            yield (
+                "customer",
+                N_("The goods have to be sent back to the shop (return %(number)s)."),
+                {"number": one.number},
+            )
     for refund in view.refunds:
         amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
         if refund.state is RefundState.PENDING:

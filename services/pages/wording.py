@@ -24,7 +24,7 @@ STATES: Final = {
     "cancelling": (N_("Being cancelled"), "warn"),
     "cancelled": (N_("Cancelled"), "plain"),
     "expired": (N_("Expired"), "plain"),
-    "created": (N_("Begun"), "info"),
+    "created": (N_("Started"), "info"),
     "authorising": (N_("At the provider"), "info"),
     "unknown": (N_("No answer yet"), "warn"),
     "requires_action": (N_("Needs confirmation"), "warn"),
@@ -72,7 +72,7 @@ ORDER_EVENTS: Final = {
     "order.lines_lost": N_("Pieces got lost"),
     "order.address_changed": N_("The delivery address was changed"),
     "order.needs_attention": N_("The order needs attention"),
-    "order.attended": N_("Staff have seen to the order"),
+    "order.attended": N_("Staff have handled the order"),
 }
 # These events would tell a customer nothing.
 EVENTS_FOR_STAFF: Final = frozenset(
@@ -126,7 +126,7 @@ LINE_PROBLEMS: Final = {
     "mixed_currencies": N_("This product has another currency than the cart. Remove it."),
     "total_too_large": N_("The total is too large for one order. Take fewer pieces."),
     "too_many_pieces": N_("One order cannot have this many pieces. Take fewer."),
-    "insufficient_stock": N_("There are not enough pieces in stock. Take fewer, or remove it."),
+    "insufficient_stock": N_("There are not enough pieces in stock. Reduce the quantity, or remove the product."),
 }
 
 _AWAY: Final = N_("The shop does not answer at the moment. Try again in a few seconds.")
@@ -176,7 +176,7 @@ REFUSALS: Final = {
     "cart_ordered": N_("This cart is ordered already. You find the order in your account."),
     "payment_in_progress": N_("A payment with this card is in progress already."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
-    "not_in_order": N_("The order does not have this many pieces for that."),
+    "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
     "too_many_notes": N_("The order cannot have more notes."),
     "amount_too_large": N_("The amount is too large."),
     "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),

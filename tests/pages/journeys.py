@@ -91,7 +91,7 @@ def register(customer: Person) -> None:
     customer.page.goto("/sign-in")
     customer.press("Create an account")
     email = f"ada-{secrets.token_hex(2)}@example.com"
-    customer.type({"Name": "Ada", "Age": "36", "Email": email, "Password": _PASSWORD})
+    customer.type({"Your name": "Ada", "Age": "36", "Email": email, "Password": _PASSWORD})
     customer.press("Create the account")
     expect(customer.page.get_by_role("status")).to_contain_text("Your account is ready")
 
@@ -158,17 +158,17 @@ def return_one_piece(customer: Person) -> None:
     customer.press("Request the return")
 
 
-def sell_and_kill(visitor: Person) -> str:
-    """Start a flash sale, and kill the leader while the stock falls. Return the name of the killed node."""
+def sell_and_kill(visitor: Person) -> int:
+    """Start a flash sale, and kill the leader while the stock falls. Return the term of this leader."""
     page = visitor.page
     page.goto("/cluster")
     expect(page.locator("#health")).to_contain_text("All nodes are up")
     visitor.press("Start a flash sale")
     expect(page.locator("#sale-left")).to_have_text(re.compile(r"^([123]\d\d|\d\d?)$"))
     expect(page.locator("#sale-sold")).not_to_have_text("0")
-    leader = page.locator(".node.leader h3").inner_text()
-    visitor.press(f"Kill {leader}")
-    return leader
+    term = int(page.locator("#term").inner_text())
+    visitor.press(f"Kill {page.locator('.node.leader h3').inner_text()}")
+    return term
 
 
 def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple[Person | None, str]]:

@@ -31,7 +31,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("cancel-lines", {"pieces:pot": 1})
 
     await staff.submit("ship", PARCEL)
-    assert "Post has parcel 1" in staff.text("#waits")
+    assert "on its way with Post" in staff.text("#waits")
     assert not staff.forms() & {"ship", "cancel", "address"}
     await staff.submit("lose-1", {"pieces:cup": 1, "reason": "a hole"})
     await staff.submit("take-back-1", {"reason": "nobody at home"})
@@ -48,7 +48,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
     await staff.submit("refund", {"amount": "2,5", "goodwill": "on"})
     await staff.waits_for("Total €90.00 Paid €90.00 Refunded €55.00", "#sums")
-    assert "This order waits for nothing" in staff.text("#waits")
+    assert "Nothing is left to do" in staff.text("#waits")
     assert await paid.stock_of("cup") == (6, 0, 0)
     await staff.open("/staff")
     assert "Revenue by hour, less refunds €35.00" in staff.text("#figures")

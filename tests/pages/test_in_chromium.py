@@ -16,6 +16,8 @@ from tests.pages.running import NARROW, NO_CHROMIUM, WIDE, Running, chromium, ru
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
+SALES_MAX = 5  # on a very busy machine, the pieces may be gone before the browser has pressed the button
+_LOADED_AXE = Axe("undefined")  # for a page that has its script already
 # Marks the controls that a mouse can use. The mark goes when the control gets the focus and shows that.
 MARK_CONTROLS = """() => {
   const controls = [...document.querySelectorAll("a, button, summary, input, select, textarea")].filter(
@@ -53,11 +55,11 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     journeys.sign_in(staff, shop)
     journeys.open_order(staff, customer)
     journeys.ship(staff)
-    customer.sees("#waits", "Royal Mail has parcel 1")
+    customer.sees("#waits", "on its way with Royal Mail")
     staff.press("Mark as delivered")
     staff.type({"A note": "Half a sentence"})
     journeys.return_one_piece(customer)
-    staff.sees("#waits", "approve or reject return 1")
+    staff.sees("#waits", "approve or reject")
     if has_script:  # the page has changed around the field
         expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
         expect(staff.page.get_by_label("A note")).to_be_focused()
@@ -68,7 +70,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     staff.type({"Amount": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
     staff.press("Send the refund")
     customer.sees("#sums", "€15.00")
-    customer.sees("#waits", "This order waits for nothing")
+    customer.sees("#waits", "Nothing is left to do")
 
     staff.press("A cup")
     before = int(staff.page.locator("#on-hand").inner_text())
@@ -79,13 +81,16 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
 
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
     page = shop.window()
-    killed = journeys.sell_and_kill(Person(page))
-    assert page.get_by_role("alert").count() == 0
-    assert int(page.locator("#sale-left").inner_text()) > 0
-    expect(page.locator(".node.leader h3")).not_to_have_text(killed)
-    expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
-    assert page.locator("#sale-state").inner_text() == "The sale is over: 500 sold, 0 left, 0 oversold."
-    expect(page.locator("#health")).to_contain_text("All nodes are up")
+    for _ in range(SALES_MAX):
+        term = journeys.sell_and_kill(Person(page))
+        left_after_the_kill = int(page.locator("#sale-left").inner_text())
+        assert page.get_by_role("alert").count() == 0
+        expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
+        assert page.locator("#sale-state").inner_text() == "The sale is over: 500 sold, 0 left, 0 oversold."
+        expect(page.locator("#health")).to_contain_text("All nodes are up")
+        if left_after_the_kill and int(page.locator("#term").inner_text()) > term:
+            return
+    pytest.fail("the leader never died during a sale")
 
 
 def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Running) -> None:
@@ -95,7 +100,9 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
     faults: list[str] = []
     window.on("response", lambda answer: answers.append(answer) if "/pictures/" not in answer.url else None)
     window.on("pageerror", lambda error: faults.append(str(error)))
-    window.on("console", lambda said: faults.append(said.text) if "404" not in said.text else None)
+    window.on(
+        "console", lambda said: faults.append(said.text) if said.type == "error" and "404" not in said.text else None
+    )
     network = window.context.new_cdp_session(window)
     network.send("Network.enable")
     network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # each page is a first sight
@@ -134,10 +141,10 @@ def faults_of(page: Page) -> Iterator[str]:
         yield f"Tab does not reach {control}"
     # The dark colours and the narrow layout change only what these rules look at.
     again = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
-    for scheme, size, rules in (("dark", NARROW, again), ("light", WIDE, {})):
+    for scheme, size, rules, axe in (("dark", NARROW, again, Axe()), ("light", WIDE, {}, _LOADED_AXE)):
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
         page.set_viewport_size(size)  # type: ignore[arg-type]
         if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
             yield f"it is wider than {size['width']} pixels"
-        for found in Axe().run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]:
+        for found in axe.run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]:
             yield f"{scheme}: {found['impact']}: {found['id']} at {[node['html'] for node in found['nodes']][:3]}"

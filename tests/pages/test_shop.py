@@ -22,9 +22,9 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.put_into_cart("CUP", 1)
     await guest.put_into_cart("pot", 6)
     assert "not enough pieces in stock" in guest.text()
-    assert not guest.page.select("a[href='/checkout']")
-    await guest.submit("remove-pot")
-    await guest.open("/checkout")
+    assert not guest.page.select("[value=checkout]")
+    await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
+    await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
     await guest.open(str(guest.page.select("a[href^='/register']")[0]["href"]))
     await guest.submit("register", {"name": "Ada", "age": 36, "email": "zoë@example.com", "password": PASSWORD})
     assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
@@ -73,10 +73,10 @@ async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages
 
 async def test_the_fullest_cart_of_a_guest_fits_into_a_cookie(pages: Pages) -> None:
     guest = await pages.guest()
-    await guest.put_into_cart("cup")
-    fields = guest.fields("update-cup", {"quantity": 1_000_000})
-    for number in range(GUEST_LINES_MAX):
-        await guest.request("POST", guest.url, data={**fields, "sku": f"{number:064}"})
+    fields = (await guest.open("/products/cup")).fields("add", {"quantity": 1_000_000})
+    for sku in (f"{number:064}" for number in range(GUEST_LINES_MAX + 1)):
+        await pages.paid.shop.stock(pages.paid.staff, sku, 1)
+        await guest.request("POST", guest.url.with_path(f"/products/{sku}"), data=fields, allow_redirects=False)
     assert (guest.status, guest.text("[role=alert]")) == (409, "Sign in to put more products into the cart.")
     assert 2000 < len(next(iter(guest.session.cookie_jar)).OutputString()) < 4096
 

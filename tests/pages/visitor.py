@@ -87,6 +87,8 @@ class Visitor:
 
 
 def _value(control: Tag) -> str | None:
+    if control.name == "button":  # only the one that is pressed is sent
+        return None
     if control.name == "textarea":
         return control.get_text()
     if control.name == "select":

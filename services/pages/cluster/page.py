@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import kvstore
 from services.pages import plots
@@ -28,6 +28,15 @@ from services.web.tokens import Role
 _SHOWN_S: Final = 60.0
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
 _CONFIRM_WITHIN_S: Final = 1.5  # longer than an election. After that, the store is taken to be down
+
+
+class Election(NamedTuple):
+    """The leader `old` was last seen at `lost_s`, in seconds since 1970. `new` was first seen `within_s` later."""
+
+    lost_s: float
+    old: str
+    new: str
+    within_s: float
 
 
 class ClusterPages:
@@ -52,7 +61,8 @@ class ClusterPages:
             await _confirm_staff(visit)
         cluster, now_s = await self._monitor.view(), time.time()
         sale = await self._controls.sale() if self._controls is not None else None
-        lost_s = _leader_lost(cluster)
+        elections = _elections(cluster)
+        lost_s = [election.lost_s for election in elections]
         return View(
             "cluster/overview.html",
             cluster=cluster,
@@ -64,6 +74,7 @@ class ClusterPages:
                 )
                 for name in ("writes_per_s", "write_ms", "read_ms")
             },
+            elections=elections,
             sale=sale,
             sale_plot=_plot_of(sale, lost_s) if sale is not None and sale.stock else None,
         )
@@ -118,9 +129,12 @@ async def _confirm_staff(visit: Visit) -> None:
         raise Refusal("forbidden", 403)
 
 
-def _leader_lost(cluster: ClusterView) -> list[float]:
-    """Return the moments at which a leader was seen for the last time, in seconds since 1970."""
-    return [old.at_s for old, new in pairwise(cluster.samples) if old.leader and old.leader != new.leader]
+def _elections(cluster: ClusterView) -> list[Election]:
+    """Return the changes of the leader that the samples show, the oldest first."""
+    led = pairwise(sample for sample in cluster.samples if sample.leader)
+    return [
+        Election(old.at_s, old.leader, new.leader, new.at_s - old.at_s) for old, new in led if old.leader != new.leader
+    ]
 
 
 def _plot_of(sale: Sale, lost_s: list[float]) -> plots.Plot:

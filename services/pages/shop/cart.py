@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.carts.bodies import CartBody, CartItemBody, cart_body
+from services.carts.bodies import CartBody, CartItemBody, LineProblem, cart_body
 from services.carts.carts import Cart, CartLine, CartState
 from services.catalogue.api import AvailabilityBody, ProductBody
 from services.catalogue.limits import Limits
@@ -83,20 +83,25 @@ async def add(visit: Visit) -> str:
     return "/cart"
 
 
-async def update(visit: Visit) -> None:
-    await _set_line(visit, await _users_cart(visit), visit.name("sku"), visit.number("quantity"))
+async def update(visit: Visit) -> str | None:
+    """Save all quantities of the form, whichever of its buttons was pressed. So no typed number is lost."""
+    cart, goes_on = await _users_cart(visit), visit.text("then") == "checkout"
+    held = {line.sku: line.quantity for line in cart.lines} if cart is not None else dict(visit.memory.guest_cart)
+    changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
+    wanted = {sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", held[sku]) for sku in held}
+    for sku, quantity in sorted(wanted.items(), key=lambda line: line[1]):  # a refusal must not keep a removed product
+        if quantity != held[sku] or (sku in changed and not goes_on and not visit.text("remove")):
+            cart = await _set_line(visit, cart, sku, quantity)
+    if goes_on:
+        return "/checkout"
     visit.say(N_("The cart is updated."))
-
-
-async def remove(visit: Visit) -> None:
-    await _set_line(visit, await _users_cart(visit), visit.name("sku"), 0)
-    visit.say(N_("The product is removed from your cart."))
+    return None
 
 
 async def _set_line(visit: Visit, cart: CartBody | None, sku: str, quantity: int) -> CartBody | None:
     """Set the quantity of a product. 0 removes it. Returns the cart of a user, and None for a guest."""
     if not 0 <= quantity <= QUANTITY_MAX:
-        raise wrong_field("quantity", "invalid_value")
+        raise Refusal("too_many_pieces") if quantity > 0 else Refusal("no_pieces")
     if visit.user is None:
         lines = {name: count for name, count in (visit.memory.guest_cart | {sku: quantity}).items() if count}
         if len(lines) > GUEST_LINES_MAX:
@@ -146,4 +151,4 @@ def _count(visit: Visit, cart: CartBody | None) -> None:
     visit.memory.cart_pieces = sum(line.quantity for line in cart.lines) if cart is not None else 0
 
 
-PAGES: Final = [Page("/cart", show_cart, actions={"update": update, "remove": remove})]
+PAGES: Final = [Page("/cart", show_cart, actions={"update": update})]

@@ -33,6 +33,7 @@ from services.pages.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import N_
 from services.users.address_list import AddressBody
 from services.users.addresses import PostalAddress
+from services.users.bodies import AccountBody
 from services.web import paging
 
 ID: Final = "{id:[0-9]+}"
@@ -53,10 +54,12 @@ async def saved_addresses(visit: Visit) -> list[AddressBody]:
 
 
 async def show_checkout(visit: Visit) -> View | web.Response:
-    view, addresses = await asyncio.gather(read_cart(visit), saved_addresses(visit))
+    view, addresses, account = await asyncio.gather(
+        read_cart(visit), saved_addresses(visit), visit.users.get("/v1/users/me", AccountBody)
+    )
     if view.cart is None or not view.cart.can_be_ordered:
         return View("shop/cart.html", view=view) if visit.refusal is not None else redirect("/cart")
-    return View("shop/checkout.html", view=view, addresses=addresses, cards=CARDS)
+    return View("shop/checkout.html", view=view, addresses=addresses, name=account.name, cards=CARDS)
 
 
 async def place_order(visit: Visit) -> str:
@@ -122,29 +125,33 @@ async def _result(visit: Visit, payment: PaymentBody, passing: frozenset[Payment
     return payment
 
 
-async def _waiting_for_customer(visit: Visit) -> PaymentBody | None:
+async def _newest_payment(visit: Visit) -> PaymentBody | None:
     payments = await visit.orders.get(order_path(visit, "/payments"), list[PaymentBody])
-    return next((one for one in payments if one.state is PaymentState.REQUIRES_ACTION), None)
+    return payments[-1] if payments else None
 
 
 async def go_to_bank(visit: Visit) -> web.Response:
     """Send the customer to the bank's page. A form may only lead to our own site, so this is not a redirect."""
-    payment = await _waiting_for_customer(visit)
-    if payment is None or not re.fullmatch(r"https?://[!-~]+", payment.action_url or ""):
+    payment = await _newest_payment(visit)
+    address = payment.action_url if payment is not None and payment.state is PaymentState.REQUIRES_ACTION else None
+    if not re.fullmatch(r"https?://[!-~]+", address or ""):
         return redirect(f"/orders/{visit.part('id')}")
     visit.memory.notice = ""
-    response = View("shop/to_bank.html", address=payment.action_url).response(visit)
-    response.headers["Refresh"] = f"0; url={payment.action_url}"
+    response = View("shop/to_bank.html", address=address).response(visit)
+    response.headers["Refresh"] = f"0; url={address}"
     return response
 
 
 async def come_from_bank(visit: Visit) -> web.Response:
     """Have the provider asked for the result now. Anybody may cause that: it changes nothing else."""
-    payment = await _waiting_for_customer(visit)
+    payment = await _newest_payment(visit)
     if payment is not None:
         path = order_path(visit, f"/payments/{payment.attempt}/complete")
-        await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
-        await _result(visit, payment, _AT_THE_PROVIDER | {PaymentState.REQUIRES_ACTION})
+        if payment.state is PaymentState.REQUIRES_ACTION:
+            await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
+        payment = await _result(visit, payment, _AT_THE_PROVIDER | {PaymentState.REQUIRES_ACTION})
+        if payment.state is PaymentState.CAPTURED:
+            visit.say(N_("Thank you. Your order is paid."))
     return redirect(f"/orders/{visit.part('id')}")
 
 

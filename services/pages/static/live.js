@@ -2,6 +2,7 @@
 // Only the differences are applied, so the focus, a click in progress, and typed text all survive.
 
 const RETRY_MS = [500, 1000, 2000, 5000];
+const NOTICE_MS = 8000; // time to read what a form has done. After that, the next change removes the sentence
 
 function update(old, fresh) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
@@ -49,6 +50,7 @@ function follow() {
   source.onmessage = (event) => {
     failures = 0;
     document.body.dataset.stream = "open";
+    if (performance.now() > NOTICE_MS) document.getElementById("notice")?.remove();
     const page = new DOMParser().parseFromString(event.data, "text/html");
     update(document.getElementById("content"), page.getElementById("content"));
   };

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -56,8 +57,8 @@ class Report:
 
     def waiting(self, what: str, why: str) -> None:
         """Print what the demo is waiting for."""
-        text = f"{what}: {why}"
-        self._console.print(f"  [dim]… {escape(text[:_WAITING_CHARACTERS_MAX])}[/]")
+        text = textwrap.shorten(f"{what}: {why}", _WAITING_CHARACTERS_MAX, placeholder=" …")
+        self._console.print(f"  [dim]… {escape(text)}[/]")
 
     @contextmanager
     def step(self, name: str) -> Iterator[Step]:

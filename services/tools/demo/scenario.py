@@ -156,7 +156,7 @@ class _Scenario:
         """Wait for the store and the services. If the store serves only clients with an access key, the services are
         ready when they have theirs."""
         with self._report.step("wait for the store") as step:
-            cluster = await self._until("the store is not ready", self._cluster.ready, _READY_WITHIN_S)
+            cluster = await self._until("the store is still starting", self._cluster.ready, _READY_WITHIN_S)
             step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"
         if await self._store.access_list():
             with self._report.step("give each program an access key") as step:
