@@ -54,9 +54,16 @@ class Comparison(Struct, frozen=True, kw_only=True):
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
+    parser.description = (
+        "Measure the working tree and a commit in turns, and print the ratios. It takes about five minutes, and needs "
+        "the programs of `make bench-deps`. bench/README.md explains the figures."
+    )
     add("commit", help="the commit to compare with, for example HEAD")
-    add("--workloads", type=some_of(_WORKLOADS), default=",".join(_WORKLOADS), help="some of %(default)s")
-    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="some of %(default)s; or none")
+    add(
+        "--workloads", type=some_of(_WORKLOADS), default=",".join(_WORKLOADS),
+        help="some of %(default)s (default: all). `orders` go over HTTP, and `order-hot` straight to the store",
+    )  # fmt: skip
+    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="other systems: some of %(default)s; or none")
     add("--rounds", type=between(1, 100), default=3, help="how often each is measured (default: %(default)s)")
     add("--window", type=between(1, 60), default=3, help="seconds measured for each figure (default: %(default)s)")
     add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")

@@ -67,6 +67,10 @@ _ROWS = (
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Measure the store, the services and other systems (the peers), and then the slowest writes (the tail). Write "
+        "one report with plots. It takes half an hour, and needs the programs of `make bench-deps`."
+    )
     add, peers = parser.add_argument, _STORES + _SERVICES
     add("--quick", action="store_true", help="one round, short windows, and a short tail with few records")
     add("--peers", type=some_of(peers), default=",".join(peers), help="some of %(default)s; or none")
