@@ -70,6 +70,11 @@ class OrderView(Struct, frozen=True):
         return self.payment is not None and self.payment.state in IN_FLIGHT - {PaymentState.REQUIRES_ACTION}
 
     @property
+    def is_replacing_card(self) -> bool:
+        """Whether the newest payment waits until the provider has ended an earlier one."""
+        return any(one.state in IN_FLIGHT for one in self.payments[:-1])
+
+    @property
     def progress(self) -> int:
         """How far the order is: 1 placed, 2 paid, 3 shipped, 4 delivered. 0 if it has ended early."""
         if self.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
@@ -124,7 +129,18 @@ class OrderView(Struct, frozen=True):
 
     @property
     def may_ship(self) -> bool:
-        return bool(self.to_ship) and not uncaptured(self.order) and self.ship_to is not None and not self.is_blocked
+        is_paid = not (self.uncaptured or self.is_blocked or self.is_refunded)
+        return bool(self.to_ship) and is_paid and self.ship_to is not None
+
+    @property
+    def is_refunded(self) -> bool:
+        """Whether all money went back, and not as goodwill. Then goods with a price cannot be shipped."""
+        refunds = [one for one in self.refunds if one.state is not RefundState.FAILED]
+        if self.refundable or not refunds or refunds[-1].is_goodwill:
+            return False
+        staying = sum((one.quantity - one.cancelled - one.returned) * one.unit_price for one in self.order.lines)
+        has_price = any(line.unit_price for line in self.order.lines if line.sku in self.to_ship)
+        return has_price and sum(one.amount for one in refunds if one.is_goodwill) < staying
 
     @property
     def may_cancel_lines(self) -> bool:
@@ -146,10 +162,11 @@ class OrderView(Struct, frozen=True):
         pending = sum(one.amount for one in self.refunds if one.state is RefundState.PENDING)
         return max(self.order.captured - self.order.refunded - pending, 0)
 
-    @staticmethod
-    def allows(part: ShipmentBody | ReturnBody | RefundBody, event: str) -> bool:
+    def allows(self, part: ShipmentBody | ReturnBody | RefundBody, event: str) -> bool:
         """Return whether the table of a part's states allows an event. `event` is its name there, such as `DELIVER`."""
         if isinstance(part, ShipmentBody):
+            if part.state is ShipmentState.LOST and event == "DELIVER":  # unless its goods were replaced or cancelled
+                return Counter(self.goods(part)) <= Counter(self.to_ship)
             return SHIPMENT.allows(part.state, ShipmentEvent[event])
         if isinstance(part, ReturnBody):
             return RETURN.allows(part.state, ReturnEvent[event])

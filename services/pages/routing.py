@@ -38,6 +38,7 @@ from services.pages.cookie import Cookies, Memory
 from services.pages.live import Streams
 from services.pages.reader import LANGUAGES
 from services.pages.rendering import View, read_style
+from services.pages.sent_forms import SentForms
 from services.pages.visit import Site, Visit
 from services.problems import Problem
 from services.web.answers import NOTES
@@ -92,6 +93,7 @@ class Router:
         self._limit = limit
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
+        self._sent = SentForms()
         self._uploads = 0
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
@@ -116,17 +118,24 @@ class Router:
         response: web.StreamResponse
         try:
             await self._admit(page, visit)
-            if page.changes is not None and request.method == "GET" and _wants_stream(request):
+            if not page.is_file and await _renewed(visit):
+                # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
+                # and not with a page that may be slow. Then it sends the same request again.
+                response = web.Response(status=307, headers={"Location": visit.link()})
+            elif page.changes is not None and request.method == "GET" and _wants_stream(request):
                 _check_who(page, visit)
                 return await self._streams.serve(visit, page.show, page.changes(visit), remember)
-            response = await self._answer(page, visit)
+            elif request.method == "POST":
+                response = await self._sent.once(visit, partial(self._answer, page, visit))
+            else:
+                response = await self._answer(page, visit)
         except Exception as error:
             response = _failure(visit, _refusal_of(error, visit))
         remember(response)
         return response
 
     async def _admit(self, page: Page, visit: Visit) -> None:
-        """Check the request, read its form, and renew the visitor's token. Raises `Refusal` or `Problem`."""
+        """Check the request, and read its form. Raises `Refusal` or `Problem`."""
         request = visit.request
         if request.method not in ("GET", "HEAD", "POST"):
             raise Refusal("method_not_allowed", 405)
@@ -139,11 +148,6 @@ class Router:
             self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
         if request.method == "POST":
             await self._read_form(visit)
-        try:
-            await visit.renew()
-        except Refusal as refusal:
-            if not refusal.is_passing:  # otherwise go on: the page of the cluster also works without the services
-                raise
 
     async def _answer(self, page: Page, visit: Visit) -> web.Response:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
@@ -157,7 +161,7 @@ class Router:
         if page.is_file:
             visit.set_user(None)
         else:
-            await visit.renew(at_once=True)  # the signing key was dropped, or the session has ended
+            await visit.renew()  # the signing key was dropped, or the session has ended
         return await _run(page, visit)
 
     async def _read_form(self, visit: Visit) -> None:
@@ -172,7 +176,8 @@ class Router:
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):
             raise Refusal("malformed_request", 400) from None
-        if not hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode()):
+        has_token = hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode())
+        if not has_token and not self._sent.has_replaced_token(visit):
             visit.form = {}
             raise Refusal("foreign_form", 403)
 
@@ -203,6 +208,19 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
     return bytes(content)
 
 
+async def _renewed(visit: Visit) -> bool:
+    """Renew the visitor's tokens if they end soon. Return whether there are new ones. Raises `Refusal`."""
+    if not visit.token_ends_soon:
+        return False
+    try:
+        await visit.renew()
+    except Refusal as refusal:
+        if not refusal.is_passing:
+            raise
+        return False  # the page of the cluster also works without the services
+    return visit.user is not None
+
+
 def _wants_stream(request: web.Request) -> bool:
     return request.headers.get("Accept") == "text/event-stream"
 
@@ -230,7 +248,7 @@ async def _run(page: Page, visit: Visit) -> web.Response:
                 or _can_repeat(visit, refusal)
             ):
                 raise
-            visit.refusal = refusal
+            visit.refusal = Refusal("outdated_form", 409) if refusal.code == "not_found" else refusal
         else:
             return done if isinstance(done, web.Response) else redirect(done or visit.link())
     shown = await page.show(visit)

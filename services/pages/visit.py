@@ -101,10 +101,14 @@ class Visit:
         self.memory = Memory(language=self.memory.language)
         self.set_user(None)
 
-    async def renew(self, *, at_once: bool = False) -> None:
-        """Replace the access token if it ends soon. If the session has ended, forget the user. Raises `Refusal`."""
+    @property
+    def token_ends_soon(self) -> bool:
+        return self.user is not None and self.user.expires_s - time.time() < _RENEW_BEFORE_S
+
+    async def renew(self) -> None:
+        """Replace the user's tokens. If the session has ended, forget the user. Raises `Refusal`."""
         user = self.user
-        if user is None or not (at_once or user.expires_s - time.time() < _RENEW_BEFORE_S):
+        if user is None:
             return
         try:
             reply = await self.users.send("POST", "/v1/sessions/refresh", {"refresh_token": user.refresh_token})

@@ -13,7 +13,7 @@ from services.pages.order_view import OrderView, open_pieces, uncaptured
 from services.pages.reader import Reader
 from services.pages.wording import N_
 
-Party = Literal["customer", "shop", "provider", "carrier"]
+Party = Literal["customer", "shop", "worker", "provider", "carrier"]
 
 
 class Wait(Struct, frozen=True):
@@ -34,7 +34,7 @@ def in_short(order: OrderBody) -> str:
     if uncaptured(order):
         return N_("Capture of the money")
     if open_pieces(order):
-        return N_("Shipment")
+        return N_("Shipment or cancellation") if order.refunded >= order.captured > 0 else N_("Shipment")
     if order.return_status in (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED):
         return N_("Returned goods")
     return N_("Delivery") if any(line.shipped > line.delivered for line in order.lines) else ""
@@ -48,7 +48,9 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
     order, payment = view.order, view.payment
     until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
-    if payment is not None and payment.state is PaymentState.UNKNOWN:
+    if payment is not None and payment.state is PaymentState.CREATED and not view.is_replacing_card:
+        yield "worker", N_("The payment is saved, but it has not been sent to the payment provider yet."), {}
+    elif payment is not None and payment.state is PaymentState.UNKNOWN:
         yield "provider", N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
     elif payment is not None and payment.state is PaymentState.VOIDING:
         yield "provider", N_("The payment provider is releasing the money that it holds."), {}
@@ -64,6 +66,11 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "customer", N_("The order needs a delivery address before it can be shipped."), {}
     elif view.to_ship and view.is_blocked:
         yield "shop", N_("Money went back at the provider. Check the refunds before the order is shipped."), {}
+    elif view.to_ship and view.is_refunded:
+        yield "shop", N_("All money was refunded, so nothing can be shipped. The shop has to cancel the rest."), {}
+    elif view.to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
+        count: dict[str, object] = {"count": sum(view.to_ship.values())}
+        yield "shop", N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
     elif view.to_ship:
         yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": sum(view.to_ship.values())}
     for shipment in view.shipments:
@@ -82,6 +89,6 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     for refund in view.refunds:
         amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
         if refund.state is RefundState.PENDING:
-            yield "provider", N_("The payment provider is sending %(amount)s back."), amount
+            yield "provider", N_("%(amount)s is being sent back through the payment provider."), amount
         elif view.allows(refund, "SETTLE_OUTSIDE") and view.refundable >= refund.amount:
             yield "shop", N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount

@@ -83,6 +83,7 @@ ROLES: Final = {"customer": N_("Customer"), "staff": N_("Staff"), "admin": N_("A
 PARTIES: Final = {
     "customer": N_("Waiting for the customer"),
     "shop": N_("Waiting for the shop"),
+    "worker": N_("Waiting for the shop's background worker"),
     "provider": N_("Waiting for the payment provider"),
     "carrier": N_("Waiting for the carrier"),
 }
@@ -139,6 +140,7 @@ REFUSALS: Final = {
     "service_away": _AWAY,
     "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
     "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
+    "outdated_form": _OUTDATED,
     "no_pieces": N_("Choose at least one piece."),
     "guest_cart_full": N_("Sign in to put more products into the cart."),
     "sku_taken": N_("A product with this SKU exists already."),
@@ -153,7 +155,7 @@ REFUSALS: Final = {
     "invalid_body": _MARKED,
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
     "body_too_large": N_("This is too large. A picture may have at most 8 MiB."),
-    "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture."),
+    "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture of at most 25 megapixels."),
     "precondition_failed": N_("Somebody else has changed this meanwhile. Open the page again to see that change."),
     "idempotency_key_reused": _OUTDATED,
     "order_state": N_("The state of the order does not allow this any more."),

@@ -17,7 +17,7 @@ from services.web.answers import json_response
 from services.web.endpoints import Access, Call, get, post
 from services.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
 from services.work.steps import PARKED, STEPS, ParkedStep, given_back, parked_key, read_parked
-from services.work.waiting import run_now, waiting
+from services.work.waiting import due, run_now, waiting
 
 StepKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
 Subject = Annotated[
@@ -51,6 +51,15 @@ class WaitingStepBody(Struct, frozen=True, rename={"attempt": "attempts"}):
     arguments: dict[str, Any]
 
 
+class DueStepsBody(Struct, frozen=True):
+    """The steps whose time has come, and that are not done yet. At most 100 are counted; `has_more` says if there are
+    more. `due_since` is the moment since which the oldest of the counted ones is due, or null."""
+
+    count: int
+    has_more: bool
+    due_since: Timestamp | None
+
+
 class WorkEndpoints:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -80,6 +89,16 @@ class WorkEndpoints:
             return Attempt(Answer(200, encode(_body(parked))), compare, success)
 
         return await call.command.run(self._store, prepare)
+
+    @get("/v1/due-steps", {200: DueStepsBody}, access=Access.STAFF)
+    async def count_due_steps(self, call: Call) -> web.Response:
+        """Count the steps that wait for a worker
+
+        Workers usually take a step within a moment. If `due_since` is long ago, no worker runs, or there are too few.
+        """
+        found, has_more = await due(self._store)
+        since = timestamp(min(max(step.due_ms, step.created_ms) for step in found)) if found else None
+        return json_response(encode(DueStepsBody(len(found), has_more, since)))
 
     @get("/v1/waiting-steps", {200: Page[WaitingStepBody]}, access=Access.STAFF)
     async def list_waiting_steps(self, call: Call, query: PageQuery) -> web.Response:

@@ -16,11 +16,12 @@ import kvstore
 from services.problems import Problem
 from services.store.commands import Answer, Attempt, Command
 from services.store.ids import now_ms
-from services.work.steps import BACKOFF_MAX_S, STEPS, Step, move, read_step
+from services.work.steps import BACKOFF_MAX_S, STEPS, Step, move, read_step, step_key
 
 # Steps read for one page. They must fit into one result of the store. Among them are the expiry steps of all orders
 # that wait to be paid.
 _LOOKED_AT_MAX: Final = 1000
+_DUE_MAX: Final = 100  # enough to see that the workers are behind
 # Each try fails only if a worker tried the step in between, and it failed again.
 _RACES_MAX: Final = 8
 
@@ -47,6 +48,12 @@ async def waiting(store: kvstore.Client, after: bytes, limit: int) -> Found:
             if len(steps) == limit and (found.more or number + 1 < len(found.records)):
                 return Found(steps, record.key)
     return Found(steps, found.records[-1].key if found.more else b"")
+
+
+async def due(store: kvstore.Client) -> tuple[list[Step], bool]:
+    """Return the first steps whose time has come, and whether more follow."""
+    found = await store.range(STEPS, step_key("", "", now_ms()), limit=_DUE_MAX)
+    return [step for record in found.records if (step := read_step(record)) is not None], found.more
 
 
 async def run_now(

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import io
+from datetime import timedelta
 
 import aiohttp
+import pytest
 
+from services.pages.staff import overview
 from services.tools.seed.drawings import picture_for
 from services.web.tokens import Role
 from services.work import steps
@@ -43,7 +46,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     assert "return" not in staff.forms()
     await staff.submit("reject-2", {"note": "no"})
     await staff.submit("approve-1", {"note": "yes"})
-    await staff.submit("receive-1", {"pieces:cup": 1, "restocked:cup": 1, "note": "one came"})
+    await staff.submit("receive-1", {"pieces:cup": 1, "note": "one came"})
     await staff.submit("close-1", {"note": "the other one did not"})
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
     await staff.submit("refund", {"amount": "2,5", "goodwill": "on"})
@@ -79,6 +82,24 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     }.items():  # fmt: skip
         assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
     assert "The search is not valid" in (await staff.open("/staff/orders?q=two+words")).text("[role=alert]")
+
+
+async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    refunded, stuck = await paid.placed(), await paid.placed()
+    await paid.paid(refunded)
+    await paid.becomes(refunded, payment_status="paid")
+    await (await staff.open(f"/staff/orders/{refunded['id']}")).submit("refund", {"reason": "all of it"})
+    assert "has to cancel the rest" in staff.text("#waits")
+    assert staff.forms() & {"ship", "cancel"} == {"cancel"}
+
+    await paid.stop_workers()
+    await paid.paid(stuck)
+    assert "background worker" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
+    monkeypatch.setattr(overview, "_LATE", timedelta(0))
+    assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
 
 
 async def test_a_product_gets_its_price_stock_and_picture(pages: Pages) -> None:

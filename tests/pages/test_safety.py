@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -96,10 +98,15 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
     async with aiohttp.request("GET", customer.url / "account", cookies={"shop": cookie.value[:-8]}) as damaged:
         assert damaged.url.path == "/sign-in"
     await rotate_keys(pages.store, drop_old=True)
-    monkeypatch.setattr(visit, "_RENEW_BEFORE_S", 3600.0)
-    for _ in range(2):  # two tabs renew at the same moment
-        await asyncio.gather(*(customer.open("/account") for _ in range(2)))
-        assert (customer.status, customer.url.path) == (200, "/account")
+    assert (await customer.open("/account")).url.path == "/account"
+    fields = (await customer.open("/products/cup")).fields("add")
+    monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 590))
+    # The new cookie comes before any other work is done.
+    async with customer.session.get(customer.url) as first, customer.session.get(customer.url) as second:
+        assert ([one.status for one in first.history], second.history) == ([307], ())
+    monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 1180))
+    await customer.request("POST", customer.url, data=fields)
+    assert customer.text(".count") == "1"
 
     await pages.serve(public_url="https://shop.example.com")
     async with aiohttp.request("GET", pages.server.make_url("/")) as answer:

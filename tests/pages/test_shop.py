@@ -40,6 +40,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.submit("cancel", {"reason": "a mistake"})
     await guest.waits_for("Cancelled", "#state")
     assert guest.forms() == set()
+    assert "Your cart is empty" in (await guest.open("/cart")).text()
     assert "12 Bell Yard" in (await guest.open("/account/addresses")).text()
 
 
@@ -53,9 +54,37 @@ async def test_a_double_click_orders_once_and_a_new_price_is_not_charged(pages: 
 
     fields, url = customer.fields("order"), customer.url
     await asyncio.gather(*(customer.request("POST", url, data=fields) for _ in range(3)))
+    await customer.request("POST", url, data={**fields, "late": "so that only the idempotency key protects"})
     await customer.waits_for("Paid €15.00", "#sums")
     assert len(await orders_in(pages)) == len(await pages.paid.charges()) == 1
     assert len((await customer.open("/account/addresses")).page.select("address")) == 1
+
+
+async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pages) -> None:
+    guest = await (await pages.guest()).open("/register")
+    fields = guest.fields("register", {"name": "Ada", "age": 36, "email": "ada@example.com", "password": PASSWORD})
+    url = guest.url
+    await asyncio.gather(*(guest.request("POST", url, data=fields, allow_redirects=False) for _ in range(2)))
+    assert guest.status == 303
+    assert (await guest.request("POST", url, data=fields)).status == 200  # this click already has the new cookie
+    stranger = await (await pages.guest()).open("/register")
+    assert (await stranger.request("POST", url, data=fields)).status == 403
+
+    fields, url = (await guest.open("/products/cup")).fields("add"), guest.url
+    await asyncio.gather(*(guest.request("POST", url, data=fields) for _ in range(2)))
+    assert (await guest.open("/cart")).text(".count") == "1"
+
+
+async def test_a_cart_of_100_lines_is_sent_in_less_than_100_kb(pages: Pages) -> None:
+    customer, shop = await pages.customer(), pages.paid.shop
+    skus = [f"sku-{number}" for number in range(100)]
+    await asyncio.gather(*(shop.stock(pages.paid.staff, sku, 1) for sku in skus))
+    fields = (await customer.open("/products/cup")).fields("add")
+    for sku in skus:
+        await customer.request("POST", customer.url.with_path(f"/products/{sku}"), data=fields, allow_redirects=False)
+    async with customer.session.get(customer.url.with_path("/cart")) as answer:
+        assert (await answer.text()).count("pieces:") == 100
+        assert int(answer.headers["Content-Length"]) < 30_000
 
 
 async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages) -> None:

@@ -54,7 +54,7 @@ async def move_guest_cart(visit: Visit, lines: dict[str, int]) -> None:
         _count(visit, cart)
         for sku, quantity in lines.items():
             try:
-                cart = await _set_line(visit, cart, sku, quantity)
+                cart = await _set_line(visit, cart, sku, _held(cart, sku) + quantity)
             except Refusal as refusal:
                 if refusal.is_passing:
                     raise
@@ -77,8 +77,7 @@ async def add(visit: Visit) -> str:
     more = visit.number("quantity")
     if more < 1:
         raise wrong_field("quantity", "invalid_value")
-    held = sum(line.quantity for line in view.cart.lines if line.sku == product.sku) if view.cart else 0
-    await _set_line(visit, view.cart, product.sku, held + more)
+    await _set_line(visit, view.cart, product.sku, _held(view.cart, product.sku) + more)
     visit.say(N_("The product is in your cart."))
     return "/cart"
 
@@ -116,7 +115,8 @@ async def _set_line(visit: Visit, cart: CartBody | None, sku: str, quantity: int
 
 
 async def _users_cart(visit: Visit) -> CartBody | None:
-    """Return the user's newest cart, unless it is ordered."""
+    """Return the user's newest cart, unless it is ordered. Older ones do not count: if an order is cancelled, its cart
+    becomes active again, and nobody expects these goods in the next order. So the checkout begins a new cart."""
     if visit.user is None:
         return None
     newest = (await visit.orders.get("/v1/carts", paging.Page[CartItemBody], limit=1)).data
@@ -145,6 +145,10 @@ async def _guest_cart(visit: Visit, products: dict[str, ProductBody]) -> CartBod
         updated_ms=0,
     )
     return cart_body(cart, records, {one.sku: one.available for one in stock}, Limits())
+
+
+def _held(cart: CartBody | None, sku: str) -> int:
+    return sum(line.quantity for line in cart.lines if line.sku == sku) if cart is not None else 0
 
 
 def _count(visit: Visit, cart: CartBody | None) -> None:

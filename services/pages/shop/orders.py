@@ -80,6 +80,8 @@ async def place_order(visit: Visit) -> str:
     reply = await visit.command("/v1/orders", body)
     order = reply.decoded(OrderBody)
     visit.memory.cart_pieces = 0
+    with suppress(Refusal):  # the order matters more. At worst, its goods are in the cart again after a cancellation
+        await visit.command("/v1/carts")
     visit.say(N_("Thank you. Your order is placed."))
     if is_new_address and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         try:

@@ -132,9 +132,15 @@ async def cancel_lines(visit: Visit) -> None:
 
 
 async def receive(visit: Visit) -> None:
+    # Both numbers begin as those of the whole return. Staff who lower only the first one also mean the second.
+    restocked = [
+        {**line, "quantity": count}
+        for line in visit.pieces("restocked", may_be_none=True)
+        if (count := min(line["quantity"], visit.number(f"pieces:{line['sku']}", 0)))
+    ]
     body: dict[str, Any] = {
         "received": visit.pieces(),
-        "restocked": visit.pieces("restocked", may_be_none=True),
+        "restocked": restocked,
         "note": visit.text("note"),
     }
     if visit.text("refund_amount"):

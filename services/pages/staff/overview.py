@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from datetime import date
+from datetime import date, datetime, timedelta
 from typing import Final
 from urllib.parse import quote
 
@@ -16,10 +16,11 @@ from services.pages.routing import Page, Who
 from services.pages.visit import Visit
 from services.pages.wording import N_, WORK_LISTS
 from services.web import paging
-from services.work.api import ParkedStepBody, WaitingStepBody
+from services.work.api import DueStepsBody, ParkedStepBody, WaitingStepBody
 
 _OF_EACH_LIST: Final = 5  # a link leads to the others
 _STEPS_SHOWN: Final = 25
+_LATE: Final = timedelta(seconds=15)  # a step is also due while it runs, and a provider may need ten seconds
 _YEARS: Final = range(2000, 3000)  # near the ends of the calendar, the day before or after does not exist
 
 
@@ -34,6 +35,13 @@ def day_of(visit: Visit, name: str) -> date | None:
     return day
 
 
+async def _late_steps(visit: Visit) -> DueStepsBody | None:
+    """Return the steps that wait for a worker, if they have waited for too long. Raises `Refusal`."""
+    due = await visit.orders.get("/v1/due-steps", DueStepsBody)
+    is_late = due.due_since is not None and visit.reader.now() - datetime.fromisoformat(due.due_since) > _LATE
+    return due if is_late else None
+
+
 async def show_overview(visit: Visit) -> View:
     async def orders(**filters: str) -> paging.Page[OrderBody]:
         return await visit.orders.page("/v1/orders", paging.Page[OrderBody], _OF_EACH_LIST, **filters)
@@ -46,12 +54,13 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = day_of(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    urgent, lists, figures, parked, waiting = await asyncio.gather(
+    urgent, lists, figures, parked, waiting, late = await asyncio.gather(
         attention(),
         asyncio.gather(*(orders(waits_for=name) for name in WORK_LISTS)),
         visit.orders.get("/v1/order-figures", FiguresBody, step_minutes=60, **period),
         visit.orders.get("/v1/parked-steps", paging.Page[ParkedStepBody]),
         visit.orders.page("/v1/waiting-steps", paging.Page[WaitingStepBody], _OF_EACH_LIST),
+        _late_steps(visit),
     )
     revenue: Counter[str] = Counter()
     for step in figures.steps:
@@ -62,6 +71,7 @@ async def show_overview(visit: Visit) -> View:
         lists={name: page for name, page in zip(WORK_LISTS, lists, strict=True) if page.data or page.has_more},
         parked=parked,
         waiting=waiting,
+        late=late,
         day=day,
         figures=figures,
         revenue={currency: [step.revenue.get(currency, 0) for step in figures.steps] for currency in sorted(revenue)},
@@ -74,7 +84,7 @@ async def show_steps(visit: Visit) -> View:
         page("/v1/parked-steps", paging.Page[ParkedStepBody], _STEPS_SHOWN, starting_after=after("parked_after")),
         page("/v1/waiting-steps", paging.Page[WaitingStepBody], _STEPS_SHOWN, starting_after=after("waiting_after")),
     )
-    return View("staff/steps.html", parked=parked, waiting=waiting)
+    return View("staff/steps.html", parked=parked, waiting=waiting, late=await _late_steps(visit))
 
 
 def _step(visit: Visit) -> str:

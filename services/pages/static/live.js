@@ -37,26 +37,37 @@ function update(old, fresh) {
   }
 }
 
+const address = location.pathname + location.search;
 let source = null;
 let timer = 0;
 let failures = 0;
+
+// If the visitor may no longer see the page, load it again: the server then asks for a sign-in.
+async function findOutWhy() {
+  const answer = await fetch(address, { method: "HEAD" }).catch(() => null);
+  const isRefused = answer && ([403, 404].includes(answer.status) || new URL(answer.url).pathname === "/sign-in");
+  if (isRefused) location.replace(address);
+  else if (failures > 0) document.body.dataset.stream = "lost";
+}
 
 function follow() {
   clearTimeout(timer);
   source?.close();
   // A browser has only six connections to a site, so hidden tabs give theirs back.
   if (document.hidden) return;
-  source = new EventSource(location.pathname + location.search);
+  source = new EventSource(address);
   source.onmessage = (event) => {
     failures = 0;
     document.body.dataset.stream = "open";
-    if (performance.now() > NOTICE_MS) document.getElementById("notice")?.remove();
+    if (performance.now() > NOTICE_MS && !document.querySelector("[data-keep]")) {
+      for (const sentence of document.querySelectorAll("#notice, #refusal")) sentence.remove();
+    }
     const page = new DOMParser().parseFromString(event.data, "text/html");
     update(document.getElementById("content"), page.getElementById("content"));
   };
   source.onerror = () => {
     source.close();
-    if (failures > 0) document.body.dataset.stream = "lost";
+    if (failures > 0) findOutWhy();
     timer = setTimeout(follow, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
   };
 }
