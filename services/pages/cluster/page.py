@@ -27,6 +27,7 @@ from services.web.tokens import Role
 
 _SHOWN_S: Final = 60.0
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
+_MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a plot has fewer
 _CONFIRM_WITHIN_S: Final = 1.5  # longer than an election. After that, the store is taken to be down
 
 
@@ -46,6 +47,7 @@ class ClusterPages:
         self._store = store
         self._monitor = monitor
         self._controls = controls
+        self._lost_s: list[float] = []  # samples are kept for a minute, and the plot of a sale stays longer
 
     def pages(self) -> list[Page]:
         who, actions = Who.STAFF, {}
@@ -62,7 +64,7 @@ class ClusterPages:
         cluster, now_s = await self._monitor.view(), time.time()
         sale = await self._controls.sale() if self._controls is not None else None
         elections = _elections(cluster)
-        lost_s = [election.lost_s for election in elections]
+        lost_s = self._lost_s = sorted({*self._lost_s, *(one.lost_s for one in elections)})[-_MARKS_MAX:]
         return View(
             "cluster/overview.html",
             cluster=cluster,
