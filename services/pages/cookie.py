@@ -62,7 +62,7 @@ class Cookies:
         self._fernet = Fernet(base64.urlsafe_b64encode(hashlib.sha256(secret.encode()).digest()))
 
     def read(self, request: web.Request, *, is_https: bool) -> Memory | None:
-        """Return the content of the request's cookie. Returns None if it is missing, too old, or not ours."""
+        """Return the content of the request's cookie. Returns None if it is missing, expired, or not ours."""
         sealed = request.cookies.get(_name(is_https), "").encode(errors="replace")
         try:
             return msgspec.msgpack.decode(self._fernet.decrypt(sealed, KEPT_S), type=Memory)

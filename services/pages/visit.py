@@ -139,7 +139,7 @@ class Visit:
         return self.request.query.get(name, "").strip()
 
     def link(self, **changes: str | None) -> str:
-        """Return the address of this page with other parameters. Those that are empty or None are left out."""
+        """Return the address of this page with other parameters. A parameter that is empty or None is left out."""
         query = {name: value for name, value in {**self.request.query, **changes}.items() if value}
         return own_address(str(self.request.rel_url.with_query(query)))
 
