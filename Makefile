@@ -84,18 +84,13 @@ check: lint
 	@$(BIN)/python -m tests.affected $(NEAR)
 
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
-# once than cores. Those that start clusters of processes load both cores, and come after the others, two at a time; the
-# ninety seconds of SIGKILL last ninety seconds whatever else goes on, and simulated time does not care: they go together.
-KILLS := tests/cluster/test_sigkill.py
+# once than cores. Clusters of processes and the simulation need more of the processor. So they come last, three at a time.
 SHARED := --dist loadfile --no-loadscope-reorder
-TWO := -n 2 $(SHARED)
 test: lint
-	@echo "pytest, four at a time: what is quick"
+	@echo "pytest, four at a time: what is quick, and the pages in a browser"
 	@$(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
-	@echo "pytest, two at a time: simulation, and ninety seconds of SIGKILL"
-	@$(BIN)/python -m pytest $(TWO) $(KILLS) tests/simulation
-	@echo "pytest, two at a time: clusters"
-	@$(BIN)/python -m pytest $(TWO) --ignore=$(KILLS) tests/cluster
+	@echo "pytest, three at a time: clusters and simulation"
+	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
 
 test-slow: $(VENV)/installed-to-test
 	@echo "make test, beside work that takes three quarters of every core"
