@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import kvstore
@@ -10,6 +12,7 @@ from services.pages.cluster.keys import KeyPage, browse, read
 from services.pages.cluster.printable import key_of, printable_key
 from services.pages.cluster.readable import SHOWN
 from tests.services.programs import as_program
+from tests.stores import embedded_store
 
 
 async def put(store: kvstore.Client, *names: bytes, value: bytes = b"1") -> None:
@@ -50,6 +53,14 @@ async def test_the_pages_see_only_what_their_key_may_read(store: kvstore.Client)
     for text in ("", "x" * 5000, "order/2"):
         assert await read(pages, text) is None
     assert await pages_of(pages, "x" * 5000) == [[]]
+
+
+async def test_a_store_without_access_keys_shows_no_more(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path) as store:
+        await put(store, b"order/1", b"signing-key/1")
+        assert await pages_of(store, "", "1") == [["order/1"]]
+        assert (await browse(store, "signing-key/", "", "")).is_denied
+        assert await read(store, "signing-key/1") is None
 
 
 async def test_pages_have_each_folder_and_record_once(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:

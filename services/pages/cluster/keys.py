@@ -14,7 +14,7 @@ from msgspec import Struct
 
 import kvstore
 from services.pages.cluster.printable import key_of, printable_key, printable_value
-from services.pages.cluster.readable import readable
+from services.pages.cluster.readable import is_hidden, readable
 
 PAGE_ITEMS: Final = 50  # folders and records: a screen or two
 SEARCHED_MAX: Final = 20_000  # keys for one page of a search. A node reads them in some 20 ms
@@ -87,7 +87,7 @@ async def read(store: kvstore.Client, key: str) -> KeyValue | None:
     """Return a record. Returns None if there is none, or if the access key may not read it. Raises `KvError` if the
     store does not answer."""
     try:
-        record = await store.get(key_of(key))
+        record = None if await is_hidden(store, key_of(key)) else await store.get(key_of(key))
     except kvstore.Refused as refused:
         if refused.code not in (*_NOT_A_KEY, "access_denied"):
             raise

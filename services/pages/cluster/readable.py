@@ -5,6 +5,9 @@ The pages face the internet. So their access key reads only `SHOWN`: records wit
 The store does not tell a client its rights. So `readable` tries: first the whole prefix, and then each of `SHOWN`.
 If an operator lets the key read everything, the pages show everything. If the key gets one more prefix, people can
 browse it by its name, but no list has it.
+
+A store without access keys lets every client read everything. No operator has decided that. So the pages then show only
+`SHOWN`. Otherwise an admin of the shop could read the keys that sign tokens.
 """
 
 from __future__ import annotations
@@ -38,7 +41,19 @@ async def readable(store: kvstore.Client, prefix: bytes = b"") -> list[bytes]:
     return [one for one, is_allowed in zip(below, allowed, strict=True) if is_allowed]
 
 
+async def is_hidden(store: kvstore.Client, key: bytes) -> bool:
+    """Return whether the pages must not show a key or a prefix, though the store allows it. Raises `KvError`."""
+    try:
+        return not key.startswith(SHOWN) and not await store.access_list()
+    except kvstore.Refused as refused:
+        if refused.code != "access_denied":
+            raise
+        return False  # the store has access keys, and decides by itself
+
+
 async def _may_read(store: kvstore.Client, prefix: bytes) -> bool:
+    if await is_hidden(store, prefix):
+        return False
     try:
         await store.range(prefix=prefix, limit=1, keys_only=True)
     except kvstore.Refused as refused:
