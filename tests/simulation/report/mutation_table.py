@@ -26,6 +26,7 @@ from msgspec import Struct, field, structs
 from tests.simulation.faults.mutants import MUTANTS, Mutant
 from tests.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.simulation.faults.mutants.rules import read_rules
+from tests.simulation.faults.nemesis import FAULTS
 from tests.simulation.report.campaign import NODES
 from tests.simulation.report.outcome import Options, Outcome
 from tests.simulation.report.pool import DIED, HANGS, RAISED, Run, outcomes
@@ -177,7 +178,9 @@ def _note(mutants: Sequence[Mutant]) -> str:
     lines = []
     for (sizes, without), names in others.items():
         how = f"clusters of {' and '.join(map(str, sizes))} only"
-        if without:
+        if len(without) > len(FAULTS) / 2:
+            how += f", with only {', '.join(f'`{kind}`' for kind in FAULTS if kind not in without)}"
+        elif without:
             how += f", without {', '.join(f'`{kind}`' for kind in without)}"
         lines.append(f"- {how}: {', '.join(names)}\n")
     if not lines:

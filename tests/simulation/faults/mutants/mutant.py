@@ -105,7 +105,8 @@ def _rewritten(function: FunctionType, changes: tuple[tuple[str, str], ...], wha
 
 class Mutant(NamedTuple):
     """One rule taken out. `rule` is its id in docs/raft.md. `nodes` are the sizes of clusters in which the rule
-    matters; the seed chooses one. `without` are the kinds of fault that such a cluster cannot have."""
+    matters; the seed chooses one. `without` are the kinds of fault that such a cluster cannot have, or that
+    make the rule's situation too rare."""
 
     name: str
     rule: str

@@ -9,6 +9,7 @@ from kvstore.raft.log import wal as wal_module
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import RaftNode
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
+from tests.simulation.faults.nemesis import FAULTS
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
@@ -54,7 +55,12 @@ def terms_are_not_recorded(patches: Patches) -> None:
     patches.rewrite(_WalJournal, "setCurrentTerm", ("self._wal.set_term(term, votedForNodeId)", "pass"))
 
 
-@mutant("D3c")
+# A snapshot has to reach a node that has missed a term, before any other message does. Among all faults, 200 seeds are
+# too few for that.
+_SNAPSHOT_COMES_FIRST = {"isolate", "partition", "hand over", "needless snapshot", "slow link", "delay"}
+
+
+@mutant("D3c", without=tuple(kind for kind in FAULTS if kind not in _SNAPSHOT_COMES_FIRST))
 def reset_does_not_record_the_term(patches: Patches) -> None:
     """A log that restarts at a snapshot of a later term does not record that term."""
     patches.rewrite(Wal, "reset", ("if term > self.term:", "if False:"))
