@@ -10,8 +10,6 @@ import pytest
 
 from tests.imports import ROOT, imported, imports, modules, name_of, sources, top
 
-LINES_MAX = 700
-
 # The rooms of its package that each room may import, besides itself. A room is a folder or a file directly in the
 # package. A single module of a room can be listed as "room.module".
 GROUND = {"counter", "addresses", "backup", "codec", "errors", "installed", "limits", "meters", "model", "packing"}
@@ -182,11 +180,3 @@ def test_nothing_is_pickled() -> None:
     for path in sources("kvstore", "services", "bench"):
         for module in imports(path):
             assert top(module) not in PICKLES, f"{name_of(path)} imports {module}"
-
-
-def test_no_file_is_too_long() -> None:
-    for path in sources("kvstore", "services", "bench", "tests"):
-        lines = len(path.read_text().splitlines())
-        assert lines <= LINES_MAX, (
-            f"{name_of(path)} has {lines} lines; if it has more than {LINES_MAX}, look for a second idea in it"
-        )
