@@ -85,7 +85,8 @@ check: lint
 
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
 # once than cores. Clusters of processes and the simulation need more of the processor. So they come last, three at a time.
-SHARED := --dist loadfile --no-loadscope-reorder
+# If tests/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
+SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: lint
 	@echo "pytest, four at a time: what is quick, and the pages in a browser"
 	@$(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
-import uvloop
 from hypothesis.internal.conjecture import engine
 
 from tests.environment import SECRETS
+from tests.loops import CheckedLoop, IdleClockLoop
 
 if TYPE_CHECKING:
     from tests.cluster.harness import ClusterProcesses
@@ -55,8 +55,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: rank.get(item.path.name, len(rank)))
 
 
-def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    return {"uvloop": uvloop.new_event_loop}
+def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    return {"idle-clock": IdleClockLoop} if item.get_closest_marker("idle_clock") else {"uvloop": CheckedLoop}
 
 
 @pytest.fixture(scope="session")

@@ -14,4 +14,4 @@ import pytest
 def run(arguments: Sequence[str]) -> int:
     """Measure all functions. `arguments` go to pytest (`-k wal`, `--benchmark-json FILE`). Return its exit code."""
     columns = "--benchmark-columns=min,median,mean,stddev,ops,rounds"
-    return int(pytest.main([str(Path(__file__).parent), "--benchmark-enable", columns, "--timeout=600", *arguments]))
+    return int(pytest.main([str(Path(__file__).parent), "--benchmark-enable", columns, *arguments]))

@@ -2,6 +2,7 @@
 
 The transaction compares
 - that there is no idempotency record, and no order with the same id;
+- that the customer's account is not erased. This process may not know yet that the session has ended;
 - that each product's record is unchanged since its price was read. The cache may be stale: then the transaction fails
   and returns the new records, and the order is priced again;
 - that the cart is unchanged, if the order is placed from one.
@@ -60,8 +61,9 @@ from services.payments.currencies import amount_text
 from services.problems import FieldError, Problem, field_problem
 from services.store.commands import Answer, Attempt, Command
 from services.store.ids import ID_MAX, Id, Ids, now_ms, order_number
-from services.store.personal_data import SHOP, personal_data
+from services.store.personal_data import SHOP, erased_key, personal_data
 from services.store.records import record_of
+from services.store.sessions import session_ended
 from services.users.addresses import AddressInput, checked_address
 from services.web.bodies import RequestBody
 
@@ -139,7 +141,7 @@ class OrderPlacement:
         """Place an order. Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
-        `contended`."""
+        `contended`, `invalid_token`."""
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
@@ -151,6 +153,8 @@ class OrderPlacement:
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given
+            if found and await self._store.get(erased_key(user_id)) is not None:
+                raise session_ended()
             for stored, read in zip(products, found, strict=False):
                 self._catalogue.learn(stored.product.sku, record_of(read))
             requested = await self._requested_lines(given, user_id)
@@ -283,9 +287,9 @@ class OrderPlacement:
         order: Order,
         unchanged: Sequence[kvstore.Compare],
     ) -> Attempt:
-        """Return the transaction that places the order. It fails if a product or the cart has changed, or if another
-        order has the same id."""
-        compare = [kvstore.absent(order_key(order.id)), *unchanged]
+        """Return the transaction that places the order. It fails if a product or the cart has changed, if another
+        order has the same id, or if the account is erased."""
+        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased_key(order.user_id)), *unchanged]
         success: list[kvstore.Operation] = []
         for stored, line in zip(products, order.lines, strict=True):
             compare.append(stored.unchanged)

@@ -19,6 +19,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Iterable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -79,7 +80,10 @@ class Network:
             sys.executable, "-m", "tests.chaos.network", str(self._seed),
             cwd=_ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True, limit=_LINE_BYTES_MAX,
         )  # fmt: skip
-        await self.look()
+        async with AsyncExitStack() as unless_started:
+            unless_started.push_async_exit(self)
+            await self.look()
+            unless_started.pop_all()
         return self
 
     async def __aexit__(

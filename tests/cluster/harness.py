@@ -167,9 +167,9 @@ class ClusterProcesses:
     # --- life ---------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> ClusterProcesses:
-        for name in self.nodes:
-            self.start(name)
         try:
+            for name in self.nodes:
+                self.start(name)
             await self.leader()
         except BaseException:
             self.show_logs()

@@ -41,11 +41,11 @@ async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) ->
     for start in (1, 2):
         base = free_base(3, after=base)
         async with running("dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
-            await until(started, 30, "all nodes are started")
+            await until(started, PATIENCE_S, "all nodes are started")
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]
             async with kvstore.connect(endpoints, timeout_s=30) as client:
                 assert (await client.add(b"starts", 1)).value == start
-                await until(partial(knows, client, endpoints), 30, "the cluster tells clients the new addresses")
+                await until(partial(knows, client, endpoints), PATIENCE_S, "clients learn the new addresses")
 
 
 async def knows(client: kvstore.Client, endpoints: str) -> bool:

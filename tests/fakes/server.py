@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from typing import Any, Protocol, cast
 
 from msgspec import Raw
@@ -448,8 +449,11 @@ class FakeCluster:
         self.term += 1
 
     async def __aenter__(self) -> FakeCluster:
-        for node in self.nodes:
-            await node.start()
+        async with AsyncExitStack() as unless_started:
+            for node in self.nodes:
+                await node.start()
+                unless_started.push_async_callback(node.stop)
+            unless_started.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -83,14 +83,17 @@ class Shop:
         self.backup_began_at = self.lost_at = float("inf")
 
     async def __aenter__(self) -> Shop:
-        await self.cluster.__aenter__()
-        async with self.cluster.client() as kv:
-            await kv.put(STOCK, b"%d" % STOCKED)
-        self._say_where()
-        nodes = self.cluster.nodes.values()
-        endpoints = ",".join(f"{node.name}.test:{node.client_address.split(':')[1]}" for node in nodes)
-        self.program = Program(self._path, endpoints, self._names)
-        await self.program.takes_more(ORDERS_AFTER)
+        async with AsyncExitStack() as unless_started:
+            await unless_started.enter_async_context(self.cluster)
+            async with self.cluster.client() as kv:
+                await kv.put(STOCK, b"%d" % STOCKED)
+            self._say_where()
+            nodes = self.cluster.nodes.values()
+            endpoints = ",".join(f"{node.name}.test:{node.client_address.split(':')[1]}" for node in nodes)
+            self.program = Program(self._path, endpoints, self._names)
+            unless_started.callback(self.program.stop)
+            await self.program.takes_more(ORDERS_AFTER)
+            unless_started.pop_all()
         return self
 
     async def __aexit__(self, *error: object) -> None:

@@ -19,6 +19,7 @@ from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.store import error_reply
 from tests.cluster.harness import until
 from tests.fakes.gateway import Command, OwnGateway
+from tests.patience import PATIENCE_S
 from tests.stores import embedded_store
 
 
@@ -149,7 +150,7 @@ async def test_what_a_client_took_and_can_no_longer_get_goes_back(tmp_path: Path
                 async def is_back() -> bool:
                     return await redis.run(*everything) == before
 
-                await until(is_back, 30, f"the elements are back after {takes}")
+                await until(is_back, PATIENCE_S, f"the elements are back after {takes}")
 
 
 def command(text: str) -> Command:
@@ -192,7 +193,7 @@ async def test_messages_reach_the_subscribers_of_every_gateway(tmp_path: Path) -
                 received.append(f"{message['channel']} {message['data']}")
             return len(received) == 4
 
-        await until(has_all, 30, "four messages")
+        await until(has_all, PATIENCE_S, "four messages")
         assert received == ["news one", "news two", "__keyspace@0__:a set", "__keyevent@0__:set a"]
         await subscribed.aclose()
 
@@ -270,7 +271,7 @@ async def test_expired_keys_are_deleted_though_nobody_asks_for_them(tmp_path: Pa
         async def is_empty() -> bool:
             return (await store.range(prefix=b"redis/", count_only=True)).count == 0
 
-        await until(is_empty, 30, "all records are deleted")
+        await until(is_empty, PATIENCE_S, "all records are deleted")
 
 
 async def test_a_client_without_access_may_only_log_in(tmp_path: Path) -> None:
@@ -321,4 +322,4 @@ async def _until_blocked(opened: Gateway, count: int) -> None:
     async def are_blocked() -> bool:
         return sum(one.cancel_wait is not None for one in opened.connections.values()) == count
 
-    await until(are_blocked, 30, f"{count} clients wait", poll_s=0.005)
+    await until(are_blocked, PATIENCE_S, f"{count} clients wait", poll_s=0.005)

@@ -45,7 +45,7 @@ async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: lis
         async def is_blocked() -> bool:
             return any(one.cancel_wait is not None for one in opened.connections.values())
 
-        await until(is_blocked, 30, "the client waits", poll_s=0.005)
+        await until(is_blocked, PATIENCE_S, "the client waits", poll_s=0.005)
         for change in changes:
             await other.execute_command(*change.split())
         found = await asyncio.wait_for(waits, PATIENCE_S)

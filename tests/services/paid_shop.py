@@ -10,16 +10,21 @@ from types import TracebackType
 from typing import Any
 
 import aiohttp
+import msgspec
 from aiohttp import ClientResponse
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
 from services.apps.orders import Settings
+from services.orders.records import decode_order, order_key
 from services.orders.step_handlers import OrderSteps
 from services.payments.provider import Provider
 from services.payments.sandbox import SandboxProvider
+from services.store.ids import now_ms
+from services.store.records import encode, write
 from services.tools.sandbox_psp import failures
 from services.tools.sandbox_psp.process import sandbox
+from services.work import steps
 from services.work.worker import Worker
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -49,6 +54,7 @@ class PaidShop:
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
         self._psp_settings = failures.Settings(**psp_settings)
         self._stack = AsyncExitStack()
+        self._working: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> PaidShop:
         async with AsyncExitStack() as stack:
@@ -68,11 +74,11 @@ class PaidShop:
             # For tests that read the provider's books: the answer must come even on a busy machine.
             url = str(self.psp.make_url(""))
             self.books = SandboxProvider(self.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
-            self._working = [self.start_worker(number) for number in range(self._workers)]
+            self.start_workers(self._workers)
             stack.push_async_callback(self.stop_workers)
+            self.staff = await self.shop.staff()
+            self.buyer = await self.shop.customer()
             self._stack = stack.pop_all()
-        self.staff = await self.shop.staff()
-        self.buyer = await self.shop.customer()
         return self
 
     async def __aexit__(
@@ -85,11 +91,14 @@ class PaidShop:
 
     def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
         store = as_program(self._store, "worker")
-        steps = OrderSteps(store, self.provider)
+        work = OrderSteps(store, self.provider)
         self.worker = Worker(
-            store, steps.handlers, lease_s=2.0, chance=random.Random(seed), also_parked=steps.also_parked
+            store, work.handlers, lease_s=2.0, chance=random.Random(seed), also_parked=work.also_parked
         )
         return asyncio.create_task(self.worker.run())
+
+    def start_workers(self, count: int) -> None:
+        self._working += [self.start_worker(number) for number in range(count)]
 
     async def stop_workers(self) -> None:
         for task in self._working:
@@ -141,6 +150,17 @@ class PaidShop:
         except AssertionError as error:
             raise AssertionError(f"{error}: {found}") from None
         return found
+
+    async def end_time_to_pay(self, order: dict[str, Any]) -> None:
+        """Let the time to pay an order end now. With a short `pay_within_s`, a test would race the clock."""
+
+        async def body(txn: kvstore.Transaction) -> None:
+            record = await txn.get(order_key(int(order["id"])))
+            assert record is not None
+            txn.put(record.key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=now_ms())))
+            write(txn, [steps.put("expire", str(order["id"]))])
+
+        await self._store.run_transaction(body)
 
     async def payment_becomes(self, order: dict[str, Any], state: str, attempt: int = 1) -> dict[str, Any]:
         found: dict[str, Any] = {}

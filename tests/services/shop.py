@@ -7,7 +7,7 @@ import io
 import itertools
 import socket
 import uuid
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -134,9 +134,12 @@ class Shop:
         self._tokens = Tokens(SigningKeys(store))
 
     async def __aenter__(self) -> Shop:
-        if self._with_users:
-            await self.users.start_server()
-        await self.orders.start_server()
+        async with AsyncExitStack() as unless_started:
+            unless_started.push_async_exit(self)
+            if self._with_users:
+                await self.users.start_server()
+            await self.orders.start_server()
+            unless_started.pop_all()
         return self
 
     async def __aexit__(

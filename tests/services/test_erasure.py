@@ -6,6 +6,8 @@ import asyncio
 import re
 from typing import Any
 
+import pytest
+
 from services.store.audit_log import AUDIT, AuditEntry, activity_of
 from services.store.ids import timestamp
 from services.store.personal_data import PersonalData, customer_key, personal_data
@@ -231,3 +233,16 @@ def test_the_date_of_an_erasure_is_that_of_the_last_remaining_data() -> None:
     assert Retention(backups_s=90 * 24 * 3600).free_by_ms(0) == 90 * day_ms
     assert Retention(backups_s=0, log_s=2 * 24 * 3600).free_by_ms(0) == 2 * day_ms
     assert Retention(backups_s=0, log_s=0, history_s=0).free_by_ms(0) == 26 * 3600 * 1000  # data that ends by itself
+
+
+async def test_an_erased_customer_cannot_order_before_the_order_service_has_heard_of_it(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("LOOK_EVERY_S", "AGE_MAX_S"):
+        monkeypatch.setattr(f"services.web.ended_sessions.{name}", 3600.0)
+    ada = await shop.register()
+    await shop.stock(await shop.staff(), "cup", 10)
+    assert (await shop.order(ada, {"cup": 1})).status == 201
+    assert (await erase(shop, ada)).status == 200
+    await problem(await shop.order(ada, {"cup": 1}), 401, "invalid_token")
+    assert await shop.reserved("cup") == 1

@@ -65,7 +65,7 @@ async def refused(answer: ClientResponse, code: str = "store_full") -> dict[str,
 
 
 async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: Shop, store: kvstore.Client) -> None:
-    staff, ada = await shop.staff(), await shop.register()
+    staff, ada, bob = await shop.staff(), await shop.register(), await shop.customer()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
     carts = [(await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"] for _ in range(2)]
@@ -73,8 +73,8 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
 
     await fill(store)
     # New things that last are refused.
-    ordering = ada.once("k1"), {"lines": [{"sku": "cup", "quantity": 1}]}
-    await refused(await shop.orders.post("/v1/orders", headers=ordering[0], json=ordering[1]))
+    await refused(await shop.order(ada, {"cup": 1}, "k1"))
+    await refused(await shop.order(bob, {"cup": 1}, "k1"))
     account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
     await refused(await shop.users.post("/v1/users", json=account))
     address = {"name": "Ada", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
@@ -95,9 +95,8 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     assert erasure.status == 200, await erasure.text()
 
     await make_room(store)
-    bob = await shop.customer()
-    assert (await shop.order(bob, {"cup": 1})).status == 201
-    assert (await shop.orders.post("/v1/orders", headers=ordering[0], json=ordering[1])).status == 201
+    assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the refusal was not stored as the answer"
+    await problem(await shop.order(ada, {"cup": 1}, "k1"), 401, "invalid_token")
 
 
 async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop: Shop, store: kvstore.Client) -> None:

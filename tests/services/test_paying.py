@@ -354,10 +354,11 @@ async def test_a_failed_refund_cannot_be_settled_if_another_one_replaced_it(paid
 
 
 async def test_an_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, pay_within_s=0.3) as paid:
+    async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.3) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
         assert await paid.stock_of("cup") == (8, 2, 0)
+        paid.start_workers(1)
         await paid.becomes(order, state="expired")
         assert await paid.stock_of("cup") == (10, 0, 0)
         late = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
@@ -367,11 +368,12 @@ async def test_an_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) ->
 async def test_an_order_expires_though_its_customer_never_came_back_from_the_bank(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
-    async with PaidShop(store, tmp_path, pay_within_s=1.0) as paid:
+    async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
         await paid.paid(order, "tok_requires_action")
         await paid.payment_becomes(order, "requires_action")
+        await paid.end_time_to_pay(order)
         await paid.becomes(order, state="expired")
         assert await paid.stock_of("cup") == (10, 0, 0)
         assert (await paid.payment_becomes(order, "voided"))["action_url"] is None
@@ -380,14 +382,17 @@ async def test_an_order_expires_though_its_customer_never_came_back_from_the_ban
 async def test_a_payment_approved_in_time_counts_even_if_noticed_late(store: kvstore.Client, tmp_path: Path) -> None:
     """No webhook came, the customer did not come back, and the provider would have been asked again only
     after the time to pay."""
-    async with PaidShop(store, tmp_path, webhooks=False, pay_within_s=2.0) as paid:
+    async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
         await paid.paid(order, "tok_requires_action")
         payment = await paid.payment_becomes(order, "requires_action")
+        await paid.stop_workers()
         async with paid.session.post(payment["action_url"], data={"decision": "approve"}, allow_redirects=False) as yes:
             assert yes.status < 400
         assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
+        await paid.end_time_to_pay(order)
+        paid.start_workers(1)
         await paid.becomes(order, state="confirmed", payment_status="paid")
 
 
@@ -424,12 +429,14 @@ async def test_a_customer_who_keeps_coming_back_causes_only_one_step(paid: PaidS
 
 
 async def test_a_payment_in_progress_at_the_deadline_still_counts(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, pay_within_s=0.5, settle_ms=1500) as paid:
+    async with PaidShop(store, tmp_path, settle_ms=1500) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
         await paid.paid(order, "tok_pending")
+        await paid.end_time_to_pay(order)
         other = await paid.placed()
         await paid.paid(other, "tok_pending_declined")
+        await paid.end_time_to_pay(other)
         await paid.becomes(order, state="confirmed")
         await paid.becomes(other, state="expired")
         assert await paid.stock_of("cup") == (8, 0, 2)

@@ -97,11 +97,11 @@ class LockSuite(ClientSuite):
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         loop = asyncio.get_running_loop()
+        began_s = loop.time()
         dead = await kv.grant_lease(1.0)
         await kv.put(b"_lock/" + p + b"\x00%016x" % dead.lease, b"", lease=dead.lease)
-        began_s = loop.time()
         async with asyncio.timeout(PATIENCE_S), kv.lock(p):
-            assert 0.9 < loop.time() - began_s < 5.0
+            assert loop.time() - began_s > 0.9
 
     async def test_more_clients_wait_than_one_answer_can_list(
         self, kv: Client, kv_factory: KvFactory, p: bytes

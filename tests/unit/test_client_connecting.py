@@ -21,6 +21,8 @@ from kvstore.client.pool import LinkState
 from tests.fakes.server import FakeCluster
 from tests.patience import PATIENCE_S, until
 
+pytestmark = pytest.mark.idle_clock
+
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[FakeCluster]:

@@ -27,6 +27,8 @@ from tests.fakes.server import (
 )
 from tests.patience import until
 
+pytestmark = pytest.mark.idle_clock
+
 NEGATIVE_CODES = sorted(UNAVAILABLE_CODES - {"timeout", "closed", "transfer_failed"})
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -19,6 +18,8 @@ from kvstore.client.pool import LinkState, Route
 from kvstore.client.url import parse_cluster
 from tests.fakes.server import FakeCluster, FakeNode, answer, fail
 from tests.patience import PATIENCE_S, until
+
+pytestmark = pytest.mark.idle_clock
 
 
 @pytest.fixture
@@ -185,10 +186,10 @@ async def test_without_any_node_a_call_is_unavailable() -> None:
     async with FakeCluster(2) as cluster:
         endpoints = cluster.endpoints
     async with kvstore.connect(endpoints, timeout_s=0.3) as kv:
-        started = time.monotonic()
+        deadline_s = asyncio.get_running_loop().time() + 0.3
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"1")
-        assert time.monotonic() - started >= 0.3
+        assert asyncio.get_running_loop().time() >= deadline_s
         assert caught.value.code == "timeout"
         assert "nothing listens at" in caught.value.message
         with pytest.raises(Unavailable):

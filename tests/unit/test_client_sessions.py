@@ -28,6 +28,8 @@ from tests.fakes.server import (
 )
 from tests.patience import PATIENCE_S, until
 
+pytestmark = pytest.mark.idle_clock
+
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[FakeCluster]:
