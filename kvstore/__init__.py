@@ -127,6 +127,7 @@ def connect(
     *,
     timeout_s: float = 5.0,
     cluster_id: str = "",
+    cluster_file: str = "",
     ca: str = "",
     certificate: str = "",
     key: str = "",
@@ -144,22 +145,28 @@ def connect(
     - `cluster_id`: refuse every other cluster. Calls then raise `Refused` with the code `wrong_cluster`. Without it,
       the client uses the first cluster that answers. If another cluster takes its place at the same addresses, as after
       a restore, the client logs a warning and uses the new one.
+    - `cluster_file`: remember the id of the first cluster in this file. From then on, use only that cluster and those
+      that were restored or recovered from it. Calls to any other raise `wrong_cluster`, until a person writes its id
+      into the file. Use this in every program that runs for long.
     - `ca`: a PEM file with the CA of the nodes. The connections then use TLS.
     - `certificate`, `key`: PEM files with the client's own certificate and its private key. Without `key`, the key of
       `shop.pem` is in `shop.key`.
     - `server_name`: the name that the nodes' certificates must have, if it is not the host in the endpoints. This is
       for tunnels and load balancers. Every certificate from `kvstore certs node` has the name `kvstore`.
 
-    The last four can also stand in the URL: `kvstore://10.0.0.1:7421?ca=ca.pem&certificate=shop.pem`.
+    The last five can also stand in the URL: `kvstore://10.0.0.1:7421?ca=ca.pem&certificate=shop.pem`.
 
     Raises `ValueError` if an endpoint is malformed, or if there is none. Raises `StartupError` with the code
     `certificate_unusable`, `key_mismatch` or `file_not_private` if something is wrong with a file.
     """
-    cluster = parse_cluster(endpoints, ca=ca, certificate=certificate, key=key, server_name=server_name)
+    cluster = parse_cluster(
+        endpoints, cluster_file=cluster_file, ca=ca, certificate=certificate, key=key, server_name=server_name
+    )
     return DualClient(
         cluster.addresses,
         timeout_s=timeout_s,
         cluster_id=cluster_id,
+        cluster_file=cluster.cluster_file,
         credentials=cluster.credentials,
         tls=tls_of(cluster),
     )
@@ -170,6 +177,7 @@ def connect_sync(
     *,
     timeout_s: float = 5.0,
     cluster_id: str = "",
+    cluster_file: str = "",
     ca: str = "",
     certificate: str = "",
     key: str = "",
@@ -188,6 +196,7 @@ def connect_sync(
         endpoints,
         timeout_s=timeout_s,
         cluster_id=cluster_id,
+        cluster_file=cluster_file,
         ca=ca,
         certificate=certificate,
         key=key,

@@ -57,13 +57,15 @@ _COMPRESSION = 1
 
 
 class Header(Struct, array_like=True, frozen=True, tag=0):
-    """Where and when the backup was made. `made_ms` is in milliseconds since 1970, by the clock of the client."""
+    """Where and when the backup was made. `made_ms` is in milliseconds since 1970, by the clock of the client.
+    `ancestors` are those of the cluster."""
 
     format: int
     cluster_id: str
     revision: int
     made_ms: int
     version: str
+    ancestors: tuple[str, ...] = ()
 
 
 class _AnyHeader(Struct, array_like=True, frozen=True, tag=0):

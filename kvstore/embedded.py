@@ -128,7 +128,7 @@ class EmbeddedClient(DualClient):
             from kvstore.server.assembly import build_node
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
-        from kvstore.server.identity import cluster_id
+        from kvstore.raft.birth import founding_id
         from kvstore.server.node import ServerOptions
 
         loop = asyncio.get_running_loop()
@@ -136,12 +136,11 @@ class EmbeddedClient(DualClient):
         chance = SystemChance()
         scheduler = LoopScheduler(loop)
         files = self._make_files()
-        # A new directory gets a new id, from a random token. Later the id is read from the directory.
         is_new = not files.exists(f"{self._path}/META")
         options = ServerOptions(
             name=EMBEDDED_NODE,
             data_dir=self._path,
-            cluster_id=cluster_id([EMBEDDED_NODE], f"{chance.getrandbits(128):032x}") if is_new else "",
+            founding_id=founding_id([EMBEDDED_NODE], "") if is_new else "",
             # Used until the log names the members. The log of a store that was closed right after its creation does
             # not.
             members=(Member(EMBEDDED_NODE, "", "", "", True),),

@@ -660,6 +660,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `node_id`: the id of the node's log, the same as `Member.node_id`.
     - `tls`: `required`, `optional` or `off`. Empty if the node runs an older version.
     - `relays`: the node can pass requests on to the leader now, or is the leader.
+    - `ancestors`: the ids of the clusters from which this one was restored or recovered, the nearest first.
     - `clock_ms`: the time by the node's clock, in milliseconds since 1970. 0 if the node runs an older version.
     """
 
@@ -686,6 +687,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     tls: str = ""
     relays: bool = False
     clock_ms: int = 0
+    ancestors: tuple[str, ...] = ()
 
 
 # --- between consensus and the state machine -------------------------------------------------------------------------

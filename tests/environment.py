@@ -7,6 +7,7 @@ from typing import Final
 
 SECRETS: Final = {
     "CUSTOMER_MASTER_KEY": "a-master-key-that-only-tests-have",
+    "KVSTORE_CLUSTER_FILE": "none",  # each test has another cluster, and all have the same working directory
     "SANDBOX_PSP_API_KEY": "sk_tests",
     "SANDBOX_PSP_WEBHOOK_SECRETS": "whsec_tests",
     "SEED_PASSWORD": "walk-the-shop-42",

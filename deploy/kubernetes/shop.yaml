@@ -2,7 +2,8 @@
 #
 # Each has two secrets: its certificate for the store, and its environment, which is KVSTORE_URL and what your payment
 # provider and your mailer need. Add these modules to the image, and name them in the commands: --provider, --mailer.
-# The secret `customers` has the key that protects personal data.
+# The secret `customers` has the key that protects personal data. The ConfigMap `cluster` has the id of the store's
+# cluster: a new pod remembers nothing, and would otherwise accept any cluster (docs/deploy.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -21,6 +22,8 @@ spec:
           # --trusted-proxy: the network of the pods, where the Ingress controller runs.
           command: [python, -m, services, users, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
             --metrics-host, 0.0.0.0, --metrics-port, "8005", --erased-list, /erased/accounts]
+          env:
+            - {name: KVSTORE_CLUSTER_FILE, value: /cluster/id}
           envFrom:
             - secretRef: {name: users}
             - secretRef: {name: customers}
@@ -44,9 +47,12 @@ spec:
             requests: {cpu: 500m, memory: 256Mi}
             limits: {memory: 1Gi}
           volumeMounts:
+            - {name: cluster, mountPath: /cluster, readOnly: true}
             - {name: certs, mountPath: /certs, readOnly: true}
             - {name: erased, mountPath: /erased}
       volumes:
+        - name: cluster
+          configMap: {name: cluster, optional: true}
         # Each pod has the list of erased accounts, for the time after a restore. A new pod reads it from the store.
         - name: erased
           emptyDir: {}
@@ -70,6 +76,8 @@ spec:
           image: kvstore
           command: [python, -m, services, orders, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
             --metrics-host, 0.0.0.0, --metrics-port, "8006"]
+          env:
+            - {name: KVSTORE_CLUSTER_FILE, value: /cluster/id}
           envFrom:
             - secretRef: {name: orders}
             - secretRef: {name: customers}
@@ -91,8 +99,11 @@ spec:
             requests: {cpu: 500m, memory: 256Mi}
             limits: {memory: 1Gi}
           volumeMounts:
+            - {name: cluster, mountPath: /cluster, readOnly: true}
             - {name: certs, mountPath: /certs, readOnly: true}
       volumes:
+        - name: cluster
+          configMap: {name: cluster, optional: true}
         - name: certs
           secret: {secretName: orders-certs, defaultMode: 0440}
 ---
@@ -113,6 +124,8 @@ spec:
         - name: worker
           image: kvstore
           command: [python, -m, services, worker, --metrics-host, 0.0.0.0, --metrics-port, "8004", --insecure]
+          env:
+            - {name: KVSTORE_CLUSTER_FILE, value: /cluster/id}
           envFrom:
             - secretRef: {name: worker}
           ports:
@@ -128,8 +141,11 @@ spec:
             requests: {cpu: 250m, memory: 256Mi}
             limits: {memory: 1Gi}
           volumeMounts:
+            - {name: cluster, mountPath: /cluster, readOnly: true}
             - {name: certs, mountPath: /certs, readOnly: true}
       volumes:
+        - name: cluster
+          configMap: {name: cluster, optional: true}
         - name: certs
           secret: {secretName: worker-certs, defaultMode: 0440}
 ---

@@ -146,9 +146,8 @@ def restore(
       kvstore serve --name n1 --data-dir d1 --listen 127.0.0.1:7411 --client-listen 127.0.0.1:7421
 
     For a cluster of several nodes, run `kvstore restore` on each machine, with the same FILE, --peers and
-    --cluster-token. Then start the nodes with `kvstore serve`, without --peers. The new cluster has a new id, so nodes
-    of the old cluster cannot join it by mistake. If you restore one FILE to two clusters, give each its own
-    --cluster-token. Otherwise they have the same id.
+    --cluster-token. Then start the nodes with `kvstore serve`. When all of them run, the new cluster gets an id of its
+    own, so nodes of another cluster cannot join it by mistake. It names the cluster of the backup as its ancestor.
 
     \b
     Exit code 0: done.
@@ -197,7 +196,7 @@ def restore(
         )
     document = {
         "data_dir": data_dir,
-        "cluster_id": restored.cluster_id,
+        "ancestors": restored.ancestors,
         "revision": restored.revision,
         "records": restored.records,
         "leases": restored.leases,
@@ -206,7 +205,7 @@ def restore(
     }
     text = (
         f"{data_dir}: {restored.records} records and {restored.leases} leases at revision {restored.revision}, "
-        f"digest {restored.digest.hex()}; the new cluster is {restored.cluster_id}"
+        f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
     print_result(output, document, text)
 
@@ -320,6 +319,7 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
         print_json(found)
         return
     rows = [("node", found["name"]), ("cluster id", found["cluster_id"])]
+    rows += [("ancestor", ancestor) for ancestor in found["ancestors"]]
     rows += [
         (f"member {member['name']}", f"{member['peers']} {'voter' if member['voter'] else 'learner'}")
         for member in found["members"]

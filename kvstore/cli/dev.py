@@ -32,7 +32,7 @@ import kvstore
 from kvstore.cli.text import ReaderGone, say
 from kvstore.client.url import VARIABLES
 from kvstore.errors import KvError, StartupError
-from kvstore.server.identity import cluster_id
+from kvstore.server.identity import meta_of
 from kvstore.system.env import SystemFiles
 from kvstore.system.private import check_private, private
 
@@ -100,7 +100,12 @@ class Supervisor:
 
     @property
     def cluster_id(self) -> str:
-        return cluster_id([node.name for node in self._nodes], self._token)
+        """The id that the directories of the nodes name. Empty until the cluster is born."""
+        for node in self._nodes:
+            with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
+                if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_born:
+                    return meta.cluster_id
+        return ""
 
     async def run(self) -> int:
         """Run until SIGINT, SIGTERM, or until no node is left. Returns the exit code. Raises `StartupError`."""
@@ -245,6 +250,9 @@ class Supervisor:
     async def _announce(self) -> None:
         """Print how to use the cluster, when it can be used. `cluster_id` makes sure that it is this cluster, not
         another one on the same ports."""
+        while not self.cluster_id:  # noqa: ASYNC110  # other processes write it
+            await asyncio.sleep(_LEADER_POLL_S)
+        self._write_cluster()
         async with kvstore.connect(self.url, timeout_s=2.0, cluster_id=self.cluster_id) as client:
             while True:
                 try:

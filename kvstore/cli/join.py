@@ -50,7 +50,7 @@ def join(
         )
     _check(options, status)
     others = tuple(member for member in status.members if member.name != options.name)
-    options = msgspec.structs.replace(options, cluster_id=status.cluster_id, members=others)
+    options = msgspec.structs.replace(options, cluster_id=status.cluster_id, ancestors=status.ancestors, members=others)
 
     async def become_member(node: ServerNode) -> None:
         async with _connect(endpoints, timeout_s, options, status.cluster_id) as client:

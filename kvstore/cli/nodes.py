@@ -30,6 +30,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def parse_peers(text: str) -> tuple[Member, ...]:
     """Return the members in `name=peer_address[/client_address],…`. Raises `click.BadParameter`."""
+    from kvstore.raft.members import MEMBERS_MAX
     from kvstore.server.identity import check_name
 
     members = []
@@ -46,6 +47,8 @@ def parse_peers(text: str) -> tuple[Member, ...]:
         except KvError as error:
             raise click.BadParameter(f"{part.strip()!r}: {error.message}") from None
         members.append(Member(name, peer, client, "", True))
+    if len(members) > MEMBERS_MAX:
+        raise click.BadParameter(f"a cluster has at most {MEMBERS_MAX} members")
     if len({member.name for member in members}) != len(members):
         raise click.BadParameter("two nodes have the same name")
     taken = [address for member in members for address in (member.peer_address, member.client_address) if address]
@@ -290,11 +293,14 @@ def serve(
       kvstore serve --name n2 --data-dir d2 --cluster-token t --peers $PEERS
       kvstore serve --name n3 --data-dir d3 --cluster-token t --peers $PEERS
 
+    The cluster begins when all these nodes run, and all their directories are empty. So nodes that have lost their
+    disks cannot begin a second one beside a node that still has the data.
+
     The node runs until Ctrl-C or SIGTERM. A second one ends it at once. Without --listen and --client-listen, the node
     listens on its addresses in --peers.
     """
     from kvstore.cli import serve as serving
-    from kvstore.server.identity import cluster_id
+    from kvstore.raft.birth import founding_id
 
     name, members = options.name, parse_peers(peers) if peers is not None else ()
     own = next((member for member in members if member.name == name), None)
@@ -303,7 +309,9 @@ def serve(
     options = msgspec.structs.replace(
         options,
         # Without a token, --peers only names addresses. The data directory must then know its cluster already.
-        cluster_id=cluster_id([member.name for member in members], cluster_token) if members and cluster_token else "",
+        founding_id=founding_id([member.name for member in members], cluster_token)
+        if members and cluster_token
+        else "",
         members=members,
         peer_listen=options.peer_listen or (own.peer_address if own else ""),
         client_listen=options.client_listen or (own.client_address if own else ""),

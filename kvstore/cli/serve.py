@@ -81,7 +81,16 @@ async def run_node(
     node.on_fatal = failed
     node.on_recovered = _freeze
     try:
-        await node.start()
+        starting = asyncio.ensure_future(node.start())
+        either: list[asyncio.Future[Any]] = [starting, ending]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if node.birth is not None:  # a signal has come, and the birth may never come
+            starting.cancel()
+        await asyncio.wait([starting])
+        if starting.cancelled():
+            log.info("stopped")
+            return
+        starting.result()
         _freeze()
         log.info(
             "serving",

@@ -165,7 +165,9 @@ async def back_up(
                 raise
             continue
         try:
-            header = Header(WITH_ACCESS if access_keys else FORMAT, status.cluster_id, 0, made_ms, version)
+            header = Header(
+                WITH_ACCESS if access_keys else FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors
+            )
             return await _write(client, file, header, access_keys, pages, progress, in_thread)
         except (Refused, Unavailable) as error:
             if attempt == _ATTEMPTS_MAX or start is None or error.code == "revision_compacted":

@@ -20,6 +20,7 @@ Rules
   So a foreign node among the endpoints is never used, and the client does not change to and fro while a cluster is
   restored node by node. An address that was only learned does not count: when a node has moved, its old address may go
   to any other cluster.
+- With a `cluster_file`, a cluster must also be the remembered one, or name it as an ancestor in its status.
 - The client learns the nodes of the cluster, and forgets them when they leave it. It never forgets the given endpoints.
 - If the leader's address does not answer within `RELAY_AFTER_S`, requests for the leader go to another node. That node
   is then a *relay*: it passes them on. The client tries the direct way again every `DIRECT_EVERY_S`. Only a node whose
@@ -40,6 +41,7 @@ from typing import NamedTuple, Protocol
 from kvstore import codec
 from kvstore.addresses import split_address
 from kvstore.backoff import backoff_s
+from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.connection import Channel, Connector
 from kvstore.client.url import ENDPOINTS_MAX, Credentials
 from kvstore.codec import ClientFrame, Failure, Hello, HelloAs, ServerFrame, StatusAnswer, StatusRequest, Welcome
@@ -123,6 +125,7 @@ class Link:
         "_is_refused",
         "_opening_since",
         "_pool",
+        "_welcome",
         "address",
         "channel",
         "deposed",
@@ -145,6 +148,7 @@ class Link:
         self._handshaking = Countdown(pool.loop.call_later)
         self._is_refused = False  # the handshake that is ending was refused
         self._opening_since = 0.0
+        self._welcome: Welcome | None = None  # while the handshake waits for the ancestors of the cluster
         self.address = address
         self.given = given
         self.name = ""
@@ -225,7 +229,7 @@ class Link:
     def _end(self, reason: str) -> None:
         self._handshaking.stop()
         was_ready = self.state is LinkState.READY
-        self.channel = None
+        self.channel = self._welcome = None
         self.why_no_leader = None
         self.probing = self.relays = False
         self.useless_since = math.inf
@@ -245,7 +249,14 @@ class Link:
 
     def on_frame(self, frame: ServerFrame) -> None:
         if type(frame) is Welcome:
-            self._welcomed(frame)
+            file = self._pool.cluster_file
+            if file is not None and self.channel is not None and file.objection(frame.cluster_id):
+                self._welcome = frame
+                self.channel.send(StatusRequest(self._pool.next_id()), self)
+            else:
+                self._welcomed(frame, ())
+        elif type(frame) is StatusAnswer and self._welcome is not None:
+            self._welcomed(self._welcome, frame.status.ancestors)
         elif type(frame) is StatusAnswer:
             self.probing = False
             self._failures = 0
@@ -270,12 +281,11 @@ class Link:
             self.refusal = error_for(code, f"{self.address}: {message}")
             self.last_error = str(self.refusal)
 
-    def _welcomed(self, welcome: Welcome) -> None:
+    def _welcomed(self, welcome: Welcome, ancestors: tuple[str, ...]) -> None:
         self._handshaking.stop()
-        if not self._pool.admit(welcome.cluster_id, self.given and self.was_ours):
-            self._refused(
-                "wrong_cluster", f"this node belongs to cluster {welcome.cluster_id}, not to {self._pool.cluster_id}"
-            )
+        self._welcome = None
+        if objection := self._pool.admit(welcome.cluster_id, ancestors, self.given and self.was_ours):
+            self._refused("wrong_cluster", objection)
             self.close("the node belongs to another cluster")
             return
         self.was_ours = True
@@ -295,6 +305,7 @@ class Pool:
         connector: Connector,
         endpoints: Sequence[str],
         cluster_id: str,
+        cluster_file: ClusterFile | None,
         credentials: Credentials | None,
         chance: random.Random,
         next_id: Callable[[], int],
@@ -306,6 +317,7 @@ class Pool:
         self.connector = connector
         self.wanted_cluster_id = cluster_id
         self.cluster_id = cluster_id
+        self.cluster_file = cluster_file
         self.credentials = credentials
         self.chance = chance
         self.next_id = next_id
@@ -437,21 +449,23 @@ class Pool:
             return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id)
         return HelloAs(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.secret)
 
-    def admit(self, cluster_id: str, may_replace: bool) -> bool:
-        """Return whether a node of this cluster may be used. `may_replace`: the node answered at a given endpoint that
-        the current cluster also used, so its cluster may take the place of the current one."""
-        if cluster_id == self.cluster_id:
-            return True
-        if self.wanted_cluster_id:
-            return False
-        is_another = bool(self.cluster_id)
+    def admit(self, cluster_id: str, ancestors: tuple[str, ...], may_replace: bool) -> str:
+        """Return why a node of this cluster must not be used. Empty if it may. `may_replace`: the node answered at a
+        given endpoint that the current cluster also used, so its cluster may take the place of the current one."""
+        file = self.cluster_file
+        if file is not None and (objection := file.objection(cluster_id, ancestors)):
+            return objection
+        is_another = self.cluster_id not in ("", cluster_id)
         if is_another:
-            if not may_replace or self._any_ready() is not None:
-                return False
+            if self.wanted_cluster_id or not may_replace or self._any_ready() is not None:
+                return f"this node belongs to cluster {cluster_id}, not to {self.cluster_id}"
             self._leader, self._leader_term = None, 0  # the new cluster has terms of its own
-        self.cluster_id = cluster_id
-        self._joined(cluster_id, is_another)
-        return True
+        if file is not None:
+            file.remember(cluster_id)
+        if cluster_id != self.cluster_id:
+            self.cluster_id = cluster_id
+            self._joined(cluster_id, is_another)
+        return ""
 
     def link_ready(self, link: Link, welcome: Welcome) -> None:
         if welcome.leader_client_address:

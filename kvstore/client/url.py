@@ -33,7 +33,7 @@ VARIABLES = ("KVSTORE_URL", "KVSTORE_ENDPOINTS")
 ENDPOINTS_MAX = 64
 # The parameters that a URL may have: fields of `Cluster`, the file with the secret of the access key, and whether that
 # may travel unencrypted.
-_PARAMETERS = frozenset({"ca", "certificate", "key", "server_name", "secret_file", "insecure"})
+_PARAMETERS = frozenset({"ca", "certificate", "key", "server_name", "cluster_file", "secret_file", "insecure"})
 
 
 class Credentials(Struct, frozen=True):
@@ -64,6 +64,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     - `addresses`: those of the nodes for clients, each once.
     - `ca`, `certificate`, `key`: PEM files. With a `ca`, the connections use TLS.
     - `server_name`: the name that the nodes' certificates must have, if it is not the host in the address.
+    - `cluster_file`: the file in which the client remembers the id of its cluster.
     - `credentials`: the access key of the client, if it has one.
     """
 
@@ -72,6 +73,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     certificate: str = ""
     key: str = ""
     server_name: str = ""
+    cluster_file: str = ""
     credentials: Credentials | None = None
 
     def url(self, credentials: Credentials) -> str:

@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from kvstore.client.call import Dispatcher
+from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.connection import Connector, TcpConnector
 from kvstore.client.deadlines import Deadlines
 from kvstore.client.forks import tell_of_forks
@@ -25,6 +26,7 @@ from kvstore.client.tls import ClientTls
 from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream
 from kvstore.errors import Unavailable
+from kvstore.system.paths import absolute_path
 
 # Enough for a healthy store. If the session cannot be closed in this time, the store ends it later.
 CLOSE_TIMEOUT_S = 1.0
@@ -40,6 +42,7 @@ class Wiring:
         *,
         timeout_s: float,
         cluster_id: str,
+        cluster_file: ClusterFile | None,
         credentials: Credentials | None,
         connector: Connector | None,
         tls: ClientTls | None,
@@ -59,6 +62,7 @@ class Wiring:
             connector if connector is not None else TcpConnector(loop, next_id, tls),
             endpoints,
             cluster_id,
+            cluster_file,
             credentials,
             self.chance,
             next_id,
@@ -115,6 +119,7 @@ class Wired:
         *,
         timeout_s: float = 5.0,
         cluster_id: str = "",
+        cluster_file: str = "",
         credentials: Credentials | None = None,
         connector: Connector | None = None,
         tls: ClientTls | None = None,
@@ -125,6 +130,7 @@ class Wired:
         self._endpoints = tuple(endpoints)
         self._timeout_s = checked_timeout(timeout_s)
         self._cluster_id = cluster_id
+        self._cluster_file = ClusterFile(absolute_path(cluster_file)) if cluster_file else None
         self._credentials = credentials
         self._connector = connector
         self._tls = tls
@@ -191,6 +197,7 @@ class Wired:
                 self._endpoints,
                 timeout_s=self._timeout_s,
                 cluster_id=self._cluster_id,
+                cluster_file=self._cluster_file,
                 credentials=self._credentials,
                 connector=self._connector,
                 tls=self._tls,
@@ -208,10 +215,10 @@ class Wired:
             return False
         self._revision = 0
         _log.warning(
-            "cluster %s has taken the place of cluster %s, and this client now uses it; to refuse any other cluster, "
-            "pass cluster_id",
+            "cluster %s has taken the place of cluster %s, and this client now uses it%s",
             cluster_id,
             before,
+            "" if self._cluster_file else "; to refuse other clusters, pass cluster_id or cluster_file",
         )
         return True
 

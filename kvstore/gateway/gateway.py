@@ -58,7 +58,13 @@ def connect_to(cluster: Cluster) -> Connect:
     def connect(credentials: Credentials | None) -> Client:
         if credentials is not None and not cluster.ca:
             credentials = replace(credentials, stays_here=True)  # the connections are not encrypted
-        return Client(cluster.addresses, credentials=credentials, tls=tls_of(cluster), timeout_s=TIMEOUT_S)
+        return Client(
+            cluster.addresses,
+            cluster_file=cluster.cluster_file,
+            credentials=credentials,
+            tls=tls_of(cluster),
+            timeout_s=TIMEOUT_S,
+        )
 
     return connect
 

@@ -32,7 +32,13 @@ def own_identity(config: RaftConfig, node_id: str) -> Identity:
     """Return the identity that this node reports to others."""
     peer_address = config.peer_address or config.listen_address
     return Identity(
-        config.cluster_id, config.name, node_id, peer_address, config.client_address, version=config.version
+        config.cluster_id,
+        config.name,
+        node_id,
+        peer_address,
+        config.client_address,
+        version=config.version,
+        founders=config.founders,
     )
 
 

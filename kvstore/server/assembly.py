@@ -23,6 +23,7 @@ def build_node(
         config = RaftConfig(
             name=options.name,
             cluster_id=options.cluster_id,
+            founders=options.founders,
             listen_address=options.peer_listen,
             peer_address=options.peer_advertise,
             client_address=options.client_advertise or options.client_listen,

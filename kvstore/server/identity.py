@@ -1,15 +1,15 @@
 """The identity of a node: its name and its cluster, as the data directory records them.
 
 The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
-the node and the cluster id. It is written once, at the end of the first start that succeeds. `wal/` and `state/` belong
-to consensus. If there is a `META`, there must also be a log, because this node may have acknowledged what was in it.
+the node and its cluster. It is written when the cluster is born (`raft/birth.py`), or at the end of the first start of
+a node that joins. `wal/` and `state/` belong to consensus. If there is a `META`, there must also be a log, because this
+node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody knows whose it is.
 """
 
 from __future__ import annotations
 
-import hashlib
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import google_crc32c
 import msgspec
@@ -18,11 +18,18 @@ from kvstore import addresses
 from kvstore.addresses import split_address
 from kvstore.errors import StartupError
 from kvstore.limits import is_node_name
-from kvstore.system.env import Files
+from kvstore.model import Member
+from kvstore.raft.birth import is_founded_with
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.wire.connection import UNBORN
+from kvstore.system.env import Chance, Files
 from kvstore.system.shortage import lacked_by
 
-# Format 2 gave META a checksum.
-DATA_FORMAT = 2
+# Format 2 gave META a checksum. Format 3 added founders and ancestors. Without them, META is written in format 2.
+DATA_FORMAT = 3
+# A program that was stopped for more restores than this must be told its cluster by a person.
+ANCESTORS_MAX = 64
 # The cluster id in a directory that is being restored. No cluster has this id, so no node starts there.
 UNFINISHED = "unfinished-restore"
 # A first start may have left these before it wrote `META`. File systems make `lost+found`.
@@ -32,19 +39,6 @@ _OF_CONSENSUS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
     "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint)-[0-9]+|room\.tmp"),
 }
-
-
-def cluster_id(names: Iterable[str], token: str) -> str:
-    """Return the cluster id: a hash of the initial members' names and the cluster token.
-
-    Nodes of clusters with different ids refuse each other. So a mistyped address cannot mix two clusters.
-    """
-    parts = [b"kvstore cluster 1", token.encode(), *(name.encode() for name in sorted(names))]
-    digest = hashlib.sha256()
-    for part in parts:
-        digest.update(len(part).to_bytes(4, "big"))
-        digest.update(part)
-    return digest.hexdigest()[:32]
 
 
 def check_name(name: str) -> str:
@@ -71,26 +65,50 @@ def _parent(path: str) -> str:
     return head or slash or "."
 
 
-class Meta(msgspec.Struct, frozen=True):
-    """The content of `META`. Format 1 has no checksum."""
+class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of `META`. Format 1 has no checksum.
+
+    - `cluster_id`: in a restored directory it is `UNBORN` and the founding id, until the cluster is born.
+    - `ancestors`: the clusters from which this one was restored or recovered, the nearest first.
+    - `founders`: the node ids from which the cluster was born, if this node was a founder.
+    - `first_members`: only in a restored directory, until the cluster is born.
+    """
 
     format: int
     name: str
     cluster_id: str
     checksum: str = ""
+    ancestors: tuple[str, ...] = ()
+    founders: tuple[str, ...] = ()
+    first_members: tuple[Member, ...] = ()
 
     @staticmethod
-    def of(name: str, cluster_id: str) -> Meta:
-        return Meta(DATA_FORMAT, name, cluster_id, _checksum(name, cluster_id))
+    def of(
+        name: str,
+        cluster_id: str,
+        ancestors: tuple[str, ...] = (),
+        founders: tuple[str, ...] = (),
+        first_members: tuple[Member, ...] = (),
+    ) -> Meta:
+        more = (ancestors[:ANCESTORS_MAX], founders, first_members)
+        data_format, rest = (DATA_FORMAT, msgspec.json.encode(more)) if any(more) else (2, b"")
+        checksum = google_crc32c.value(f"{data_format} {name} {cluster_id}".encode() + rest)
+        return Meta(data_format, name, cluster_id, f"{checksum:08x}", *more)
 
     @property
     def is_whole(self) -> bool:
-        own = _checksum(self.name, self.cluster_id)
-        return self.format == 1 or (self.format == DATA_FORMAT and self.checksum == own)
+        if self.format == 1:
+            return not self.checksum
+        return self == Meta.of(self.name, self.cluster_id, self.ancestors, self.founders, self.first_members)
 
+    @property
+    def is_born(self) -> bool:
+        return not self.cluster_id.startswith(UNBORN)
 
-def _checksum(name: str, cluster_id: str) -> str:
-    return f"{google_crc32c.value(f'{DATA_FORMAT} {name} {cluster_id}'.encode()):08x}"
+    @property
+    def lineage(self) -> tuple[str, ...]:
+        """The ancestors of a cluster that is made from this directory."""
+        return (self.cluster_id, *self.ancestors) if self.is_born else self.ancestors
 
 
 def read_meta(files: Files, path: str) -> Meta:
@@ -99,7 +117,7 @@ def read_meta(files: Files, path: str) -> Meta:
     meta_path = f"{path}/META"
     try:
         raw = files.read(meta_path)
-        found = msgspec.json.decode(raw, type=dict[str, str | int]).get("format")
+        found = msgspec.json.decode(raw, type=dict[str, object]).get("format")
         if isinstance(found, int) and found > DATA_FORMAT:
             raise StartupError(
                 f"{path} was written by a newer version (format {found}; this one knows {DATA_FORMAT}): "
@@ -182,66 +200,79 @@ class DataDirectory:
         """Return the same as `read_meta`."""
         return read_meta(self._files, self.path)
 
-    def belongs_to(self, name: str) -> str:
-        """Return the recorded cluster id, or "" if the directory is new.
+    def check(self, name: str, cluster_id: str = "", founding_id: str = "") -> Meta | None:
+        """Return whose directory this is, or None if it is new. Call it before anything in the directory is opened.
 
-        Raises `StartupError`: `data_format_newer`, `state_damaged`, or `data_dir_mismatch` for another node.
+        `cluster_id` and `founding_id` are what the settings of the node say, if they say anything. Raises
+        `StartupError`: `data_format_newer`, `state_damaged`, `data_dir_mismatch` for another node or cluster, and
+        `wal_damaged` if the log is missing.
         """
         meta = meta_of(self._files, self.path)
         if meta is None:
-            return ""
+            return None
+        recorded = meta.cluster_id.removeprefix(UNBORN)
         if meta.name != name:
             raise StartupError(
                 f"{self.path} belongs to node {meta.name}, not {name}: give each node a directory of its own",
                 code="data_dir_mismatch",
             )
-        return meta.cluster_id
-
-    def check(self, name: str, cluster_id: str) -> None:
-        """Check the directory before anything in it is opened. Raises the errors of `belongs_to`.
-
-        Raises `StartupError` also for another cluster (`data_dir_mismatch`) and if the log is missing (`wal_damaged`).
-        """
-        recorded = self.belongs_to(name)
-        if not recorded:
-            # The directory is new, or a first start has failed here. Keep what that start has left: its log may hold a
-            # vote that other nodes have counted.
-            return
         if recorded == UNFINISHED:
             raise StartupError(
                 f"a restore to {self.path} was interrupted, and its data is not complete: remove META and state from "
                 "there, and restore again",
                 code="state_damaged",
             )
-        if recorded != cluster_id:
+        if cluster_id and meta.cluster_id != cluster_id:
             raise StartupError(
-                f"{self.path} belongs to cluster {recorded}, not {cluster_id}: the names in --peers or the cluster "
+                f"{self.path} belongs to cluster {meta.cluster_id}, not {cluster_id}: give this node a new directory",
+                code="data_dir_mismatch",
+            )
+        if founding_id and not is_founded_with(recorded, founding_id):
+            raise StartupError(
+                f"{self.path} belongs to cluster {meta.cluster_id}: the names in --peers or the cluster "
                 "token differ from those it was made with. If it is the right directory, leave --cluster-token "
                 "(and KVSTORE_CLUSTER_TOKEN) out: --peers then only says where the other nodes are",
                 code="data_dir_mismatch",
             )
-        names = self._files.list_dir(f"{self.path}/wal")
-        if not any(_SEGMENT.fullmatch(name) for name in names):
+        if not self.has_log:
             raise StartupError(
                 f"the log is missing: there is no segment in {self.path}/wal, and what this node acknowledged was in "
                 "it. Put it back if it was moved, or restore the whole directory from a backup. Otherwise remove this "
                 "node from its cluster with `kvstore leave` and join it anew with an empty directory",
                 code="wal_damaged",
             )
+        return meta
 
-    def claim(self, name: str, cluster_id: str) -> None:
-        """Record whose directory this is, unless `META` does so already. Raises the errors of `check`.
+    @property
+    def has_log(self) -> bool:
+        return any(_SEGMENT.fullmatch(name) for name in self._files.list_dir(f"{self.path}/wal"))
 
-        Call it when the log is there, but before anything is acknowledged to a client.
+    def first_log(self, chance: Chance, *, may_have_data: bool = False) -> str:
+        """Make the log of a node that has no cluster yet, unless an earlier start has made it. Return the node id.
+
+        Raises OSError, and `StartupError(state_damaged)` if the directory has data but no `META`. Such a node must not
+        say that it is empty: it would give its data up for that of a new cluster. `may_have_data` turns this off.
         """
-        self.check(name, cluster_id)
-        if not self._files.exists(self._meta_path):
-            self.claim_anew(name, cluster_id)
+        files = self._files
+        if may_have_data or self.has_log or not StateDirectory(files, f"{self.path}/state").found():
+            wal = Wal.open(files, f"{self.path}/wal", node_id=f"{chance.getrandbits(64):016x}")
+            wal.release()
+            if may_have_data or wal.last_index <= 1:  # every log begins with one entry
+                return wal.node_id
+        raise StartupError(
+            f"{self.path} has the data of a node, but no META, which names its cluster; nothing was changed. Put META "
+            "back. Or remove this node with `kvstore leave`, and join it anew with an empty directory. If this is the "
+            "last copy of the data, see `kvstore recover --help`",
+            code="state_damaged",
+        )
 
-    def claim_anew(self, name: str, cluster_id: str) -> None:
-        """Record whose directory this is, even if it belonged to another cluster. Raises `StartupError`."""
+    def claim(self, meta: Meta) -> None:
+        """Record whose directory this is, even if it belonged to another cluster. Raises `StartupError`.
+
+        Call it when the log is there, but before anything is acknowledged.
+        """
         try:
-            self._files.replace(self._meta_path, msgspec.json.encode(Meta.of(name, cluster_id)))
+            self._files.replace(self._meta_path, msgspec.json.encode(meta))
         except OSError as error:
             raise StartupError(f"cannot write {self._meta_path}: {error}") from error
 

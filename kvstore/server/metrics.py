@@ -19,6 +19,8 @@ class Observed(Protocol):
 
     def status(self) -> model.NodeStatus: ...
 
+    def has_started(self) -> bool: ...
+
     def why_not_serving(self) -> str: ...
 
     @property
@@ -54,13 +56,16 @@ class NodeCollector:
 
     def collect(self) -> Iterator[Any]:
         node = self._node
+        knows_leader = node.has_started() and bool(node.status().leader)
+        yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", knows_leader)
+        if not node.has_started():  # it waits for the birth of its cluster
+            return
         status = node.status()
         yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
                         [((status.name, status.cluster_id, status.version), 1)])  # fmt: skip
         roles = ("leader", "follower", "candidate", "learner", "removed", "failed")
         yield _labelled("kvstore_role", "1 for the role of this node.", ("role",),
                         [((role,), role == status.role) for role in roles])  # fmt: skip
-        yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", bool(status.leader))
         yield _gauge("kvstore_storage_failed", "1 if the disk failed: no writes are taken.", bool(status.storage_error))
         yield _counter("kvstore_leader_changes", "How often this node began or stopped leading.", node.leader_changes)
         for name, value in (

@@ -15,6 +15,8 @@ answer is a `Failure`.
 
 **Start**: lock the directory, open consensus (which opens log and state), open the doors. Only then claim the directory
 for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the next one.
+A founder of a new cluster opens its doors first, and waits for the birth (`raft/birth.py`). Meanwhile it tells clients
+and probes what it waits for.
 
 **Stop**: stop reading, hand over leadership, answer all requests under way, close the doors, stop consensus. Each step
 has a time limit.
@@ -36,15 +38,17 @@ from kvstore import codec, limits, model, versions
 from kvstore.addresses import cannot_listen
 from kvstore.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.meters import Meter
+from kvstore.raft.birth import Birth, born_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.storage_failure import StorageFailure, check_room
+from kvstore.raft.wire.connection import UNBORN
 from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.admission import Admission, ended
 from kvstore.server.batcher import Batcher
 from kvstore.server.certificate import NodeCertificate
 from kvstore.server.chores import Chores
 from kvstore.server.failures import not_leading, refusal, shutting_down, starting
-from kvstore.server.identity import DataDirectory, check_name, is_loopback
+from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
 from kvstore.server.native import NativeDoor, NativeStats
 from kvstore.server.ports import ClientConnection, Reply
@@ -72,7 +76,9 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     """The options of one node.
 
     - `members`: the initial members, with this node. Empty if it joins a cluster, or has a data directory already.
-    - `cluster_id`: may be empty if the directory has it.
+    - `founding_id`: from the names of the initial members and the token. With it, an empty node founds a cluster.
+    - `cluster_id`, `ancestors`: those of the cluster that an empty node joins.
+    - `founders`: the start reads them from the directory, and the two above as well.
     - `client_listen`, `http_listen`: if empty, there is no such door. An embedded store has none.
     - `peer_advertise`, `client_advertise`: the addresses that others and clients are told, if not the above.
     - `certificates`: the connections of the node use TLS. None: they do not.
@@ -83,7 +89,10 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
 
     name: str
     data_dir: str
+    founding_id: str = ""
     cluster_id: str = ""
+    ancestors: tuple[str, ...] = ()
+    founders: tuple[str, ...] = ()
     members: tuple[model.Member, ...] = ()
     peer_listen: str = ""
     client_listen: str = ""
@@ -117,6 +126,7 @@ class ServerNode:
         self._running = False  # true while requests are taken
         self._started = self._stopped = False
         self._directory: DataDirectory
+        self.birth: Birth | None = None  # while this node waits for it
         self._raft: RaftNode
         self._log_clock: LogClock
         self._batcher: Batcher
@@ -139,7 +149,10 @@ class ServerNode:
     # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the node. Raises `StartupError`, and then leaves nothing open."""
+        """Start the node. A founder of a new cluster returns only when all founders run; it may be cancelled meanwhile.
+
+        Raises `StartupError`, and then leaves nothing open.
+        """
         options = self.options
         check_name(options.name)
         self._check_listeners()
@@ -150,33 +163,70 @@ class ServerNode:
             self._env = msgspec.structs.replace(self._env, tls=self._certificate.tls)
         self._directory = DataDirectory(self._env.files, options.data_dir)
         try:
-            options = self.options = self._with_cluster_id(options)
-            self._directory.check(options.name, options.cluster_id)
-            self._raft = self._open_raft(options, self._env, options.data_dir, self._log)
-            try:
-                await self._raft.start()
-            except OSError as error:
-                raise StartupError(f"cannot open the data in {options.data_dir}: {error}") from error
-            try:
-                self._assemble()
-                self._access = self.machine.access
-                await self._open_doors()
-                self._directory.claim(options.name, options.cluster_id)
-            except BaseException:
-                await self._recovery.stop()
-                if self.door is not None:
-                    self.door.stop_accepting()
-                await self._close_doors()
-                self.door = self.http = None
-                await self._raft.stop()
-                raise
-        except BaseException:
+            await self._open()
+        except BaseException as error:
+            if self.door is not None:
+                self.door.stop_accepting()
+            await self._close_doors()
+            self.door = self.http = None
             self._directory.close()
+            if isinstance(error, OSError):
+                raise StartupError(f"cannot open the data in {options.data_dir}: {error}") from error
             raise
         self._started = True
         if self._certificate is not None:
             self._certificate.start(options.client_advertise or options.client_listen)
         self._serve()
+
+    async def _open(self) -> None:
+        options = self.options
+        meta = self._directory.check(options.name, options.cluster_id, options.founding_id)
+        joins = meta is None and bool(options.cluster_id)
+        if joins:
+            self._directory.first_log(self._env.chance)
+            meta = Meta.of(options.name, options.cluster_id, options.ancestors)
+        elif meta is None or not meta.is_born:
+            meta = await self._found_cluster(meta)
+        options = self.options = msgspec.structs.replace(
+            options, cluster_id=meta.cluster_id, ancestors=meta.ancestors, founders=meta.founders
+        )
+        self._raft = self._open_raft(options, self._env, options.data_dir, self._log)
+        await self._raft.start()
+        try:
+            self._assemble()
+            self._access = self.machine.access
+            await self._open_doors()
+            if joins:
+                self._directory.claim(meta)
+        except BaseException:
+            await self._recovery.stop()
+            await self._raft.stop()
+            raise
+
+    async def _found_cluster(self, restored: Meta | None) -> Meta:
+        """Wait for the birth of the cluster, and record it. `restored` is the `META` that a restore has written."""
+        options = self.options
+        if restored is None and not options.founding_id:
+            raise StartupError(
+                f"{options.data_dir} is new, so this node cannot know its cluster: give --peers and --cluster-token "
+                "to start a cluster, or use `kvstore join` to join one"
+            )
+        founding, members, ancestors = options.founding_id, options.members, options.ancestors
+        if restored is not None:
+            founding, ancestors = restored.cluster_id.removeprefix(UNBORN), restored.ancestors
+            moved = {member.name: member for member in options.members}
+            members = tuple(moved.get(member.name, member) for member in restored.first_members)
+        # Restored founders all have the same data. A sole founder has nobody whose data could replace its own.
+        node_id = self._directory.first_log(self._env.chance, may_have_data=restored is not None or len(members) == 1)
+        own = model.Member(options.name, "", "", node_id, True)
+        self.birth = Birth(self._env, self._log, founding, own, members, options.peer_listen)
+        await self._open_doors()
+        founders = await self.birth.wait()
+        meta = Meta.of(options.name, born_id(founding, founders), ancestors, founders)
+        self._directory.claim(meta)
+        self.birth = None
+        self._log.info("the cluster is born", cluster_id=meta.cluster_id)
+        return meta
 
     def _serve(self) -> None:
         self._running = True
@@ -292,6 +342,7 @@ class ServerNode:
             tls="off" if self._env.tls is None else "optional" if self._env.tls.accepts_plain else "required",
             relays=self._relay.is_ready,
             clock_ms=self._env.clock.wall_ms(),
+            ancestors=self.options.ancestors,
         )
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
@@ -464,6 +515,10 @@ class ServerNode:
         """Return why this node refuses all requests. Empty if it takes them."""
         return "" if self._running else self._not_running().message
 
+    def has_started(self) -> bool:
+        """Return whether there are log and state to report on."""
+        return self._started
+
     def state(self) -> dict[str, int | str]:
         return self.machine.describe(False)
 
@@ -551,17 +606,6 @@ class ServerNode:
                     code="address_not_loopback",
                 )
 
-    def _with_cluster_id(self, options: ServerOptions) -> ServerOptions:
-        recorded = self._directory.belongs_to(options.name)
-        if options.cluster_id:
-            return options
-        if not recorded:
-            raise StartupError(
-                f"{options.data_dir} is new, so this node cannot know its cluster: give --peers and --cluster-token "
-                "to start a cluster, or use `kvstore join` to join one"
-            )
-        return msgspec.structs.replace(options, cluster_id=recorded)
-
     def _assemble(self) -> None:
         env, raft = self._env, self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
@@ -581,11 +625,11 @@ class ServerNode:
         raft.on_fatal = self._failed
 
     async def _open_doors(self) -> None:
-        if self.options.client_listen:
+        if self.options.client_listen and self.door is None:
             door = NativeDoor(self._env, self, self._log, self.options.client_rate)
             await self._listen(self.options.client_listen, door.start)
             self.door = door
-        if self.options.http_listen:
+        if self.options.http_listen and self.http is None:
             # Imported only here, so that a node without this door starts faster and needs less memory.
             from kvstore.server.http import HttpDoor
 
@@ -613,6 +657,8 @@ class ServerNode:
             return shutting_down()
         if self._lost is not None:
             return Unavailable(self._lost.message, code="storage_failed")
+        if self.birth is not None:
+            return Unavailable(self.birth.why_waiting)
         # The doors open a moment before the directory is claimed (`start`).
         return starting() if not self._started or self._raft.failure is None else not_leading(self._raft)
 

@@ -14,11 +14,13 @@ from msgspec import Struct
 from kvstore import backup
 from kvstore.errors import StartupError
 from kvstore.model import AccessKey, Member
+from kvstore.raft.birth import born_id, founding_id, from_backup
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, newest_configuration
 from kvstore.raft.state_directory import StateDirectory
-from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, cluster_id, read_meta
+from kvstore.raft.wire.connection import UNBORN
+from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
 from kvstore.state.machine import Machine
 from kvstore.state.restore import FIRST_TERM, Restoring, first_index
 from kvstore.state.storage import OpenStorage, Storage
@@ -28,7 +30,10 @@ from kvstore.system.env import Chance, Files
 
 
 class Restored(Struct, frozen=True):
-    cluster_id: str
+    """`ancestors` begin with the cluster of the backup."""
+
+    ancestors: tuple[str, ...]
+    backup_sha256: bytes
     revision: int
     records: int
     leases: int
@@ -51,7 +56,7 @@ def restore(
     """Restore a backup into `data_dir`, which must be empty or missing. It becomes that of the node `name`.
 
     The node belongs to a new cluster of `members`. Do the same for each member, with the same file, names and token:
-    then they form one cluster. Its id is new, so nodes and clients of the old cluster cannot mix with it.
+    then they give birth to one cluster at their first start. Its id is new, so no other cluster can mix with it.
 
     On return, everything is durable. Raises `Refused` (`backup_damaged`, `backup_format_newer`), `StartupError`
     (`data_dir_not_empty`, `data_dir_in_use`, …), or OSError. The directory is then empty again, except for `LOCK`, or
@@ -68,9 +73,10 @@ def restore(
     with closing(DataDirectory(files, data_dir)) as directory:
         _check_empty(files, data_dir)
         try:
-            directory.claim_anew(name, UNFINISHED)
-            restored = _fill(files, open_storage, file, data_dir, members, token, progress)
-            directory.claim_anew(name, restored.cluster_id)
+            directory.claim(Meta.of(name, UNFINISHED))
+            restored = _fill(files, open_storage, file, data_dir, members, progress)
+            founding = from_backup(founding_id([member.name for member in members], token), restored.backup_sha256)
+            directory.claim(Meta.of(name, UNBORN + founding, restored.ancestors, first_members=members))
             _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
         except BaseException as error:
             _empty(files, data_dir, error)
@@ -131,7 +137,6 @@ def _fill(
     file: BinaryIO,
     data_dir: str,
     members: tuple[Member, ...],
-    token: str,
     progress: Callable[[int], object],
 ) -> Restored:
     with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
@@ -158,11 +163,9 @@ def _fill(
                 if access_keys:
                     filling.access(access_keys)
                 filling.end(header.revision, header.made_ms, Configuration.of(members).encode())
-                names = [member.name for member in members]
-                # "ahead": earlier versions made another state from the same file, so the cluster needs another id.
-                new_id = cluster_id(names, f"{token} restored ahead from {chunk.sha256.hex()}")
                 return Restored(
-                    new_id,
+                    (header.cluster_id, *header.ancestors),
+                    chunk.sha256,
                     header.revision,
                     chunk.records,
                     chunk.leases,
@@ -219,11 +222,11 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
     Everything in its log counts from then on, even if it was never acknowledged. Entries that only other nodes had are
     lost. Raises the `StartupError` of a start.
     """
-    if not files.exists(f"{data_dir}/META"):
+    if not files.exists(f"{data_dir}/META") and not files.list_dir(f"{data_dir}/wal"):
         raise StartupError(f"there is no node's data in {data_dir}")
     with closing(DataDirectory(files, data_dir)) as directory:
-        old_id = directory.belongs_to(name)
-        directory.check(name, old_id)
+        meta = directory.check(name)
+        ancestors = () if meta is None else meta.lineage  # without META, nobody knows whose data this is
         with _opened(files, open_storage, data_dir) as (wal, machine):
             applied, applied_at = _applied(machine)
             if applied_at[1] and wal.term_at(applied_at[1]) != applied_at[0]:
@@ -237,8 +240,8 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
                     code="removed_from_cluster",
                 )
             # Change the id first. After a crash here, no other node talks to this one, and it cannot lead alone.
-            new_id = cluster_id([name], f"recovered {chance.getrandbits(128):032x}")
-            directory.claim_anew(name, new_id)
+            new_id = born_id(founding_id([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id])
+            directory.claim(Meta.of(name, new_id, ancestors))
             alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
             wal.set_term(wal.term + 1, None)  # so messages of its old leader are out of date
             wal.append(bytes([EntryKind.MEMBERS]) + alone.encode(), wal.last_index + 1, wal.term)
@@ -246,7 +249,7 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
             wal.close()
             last_index = wal.last_index
     lost = tuple(member.name for member in configuration.members if member.name != name)
-    return Recovered(new_id, old_id, last_index, lost)
+    return Recovered(new_id, ancestors[0] if ancestors else "", last_index, lost)
 
 
 # --- looking inside ---------------------------------------------------------------------------------------------------
@@ -261,7 +264,7 @@ def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: b
         raise StartupError(f"there is no node's data in {data_dir}")
     with closing(DataDirectory(files, data_dir)) as directory:
         meta = directory.meta()
-        directory.check(meta.name, meta.cluster_id)  # raises if the log is missing: opening it would make a new one
+        directory.check(meta.name)  # raises if the log is missing: opening it would make a new one
         with _opened(files, open_storage, data_dir) as (wal, machine):
             state = {"applied_index": 0} if machine is None else machine.describe(digest)
             members, applied_at = _applied(machine)
@@ -279,6 +282,7 @@ def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: b
     return {
         "name": meta.name,
         "cluster_id": meta.cluster_id,
+        "ancestors": meta.ancestors,
         "members": [
             {
                 "name": m.name,

@@ -22,6 +22,7 @@ from services.orders.reconciliation_rounds import begin_rounds
 from services.orders.step_handlers import PARK_REASONS, OrderSteps
 from services.payments.loading import OpenProvider
 from services.store.clocks import clock_compared, until_clock_is_right
+from services.store.connecting import connect_service
 from services.web.app import operators_app
 from services.web.connections import outgoing, raise_descriptor_limit
 from services.web.in_flight import STATE
@@ -54,7 +55,7 @@ def run_worker(endpoints: str | None, open_provider: OpenProvider, listener: Lis
 async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None) -> None:
     loop = asyncio.get_running_loop()
     async with (
-        kvstore.connect(endpoints) as store,
+        connect_service(endpoints) as store,
         clock_compared(store),
         aiohttp.ClientSession(connector=outgoing()) as session,
         AsyncExitStack() as stack,

@@ -32,6 +32,7 @@ from msgspec import Struct
 
 import kvstore
 from services.store.clocks import clock_compared
+from services.store.connecting import connect_service
 from services.web.app import METRICS, operators_app
 from services.web.client_addresses import PROXIES, Proxies
 from services.web.connections import BoundedRunner, raise_descriptor_limit
@@ -150,7 +151,7 @@ async def _serve(build: BuildApp, serving: Serving) -> None:
     stop = stopped_by_signal()
     if serving.shared_port:
         follow_parent(asyncio.get_running_loop(), stop)
-    async with kvstore.connect(serving.endpoints) as store, clock_compared(store):
+    async with connect_service(serving.endpoints) as store, clock_compared(store):
         app = build(store, serving.access_log, serving.limit)
         app[PROXIES] = Proxies(serving.trusted_proxies)
         gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time

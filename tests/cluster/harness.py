@@ -27,8 +27,9 @@ from types import TracebackType
 
 import kvstore
 from kvstore import Client, NodeStatus, codec
-from kvstore.server.identity import cluster_id
+from kvstore.server.identity import meta_of
 from kvstore.system.certificates import CertificateFiles, client_context
+from kvstore.system.env import SystemFiles
 from tests.patience import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
@@ -205,7 +206,9 @@ class ClusterProcesses:
 
     @property
     def cluster_id(self) -> str:
-        return cluster_id(self._initial, TOKEN)
+        """The id in the first directory that has one."""
+        metas = (meta_of(SystemFiles(), str(node.data_dir)) for node in self.nodes.values())
+        return next(meta.cluster_id for meta in metas if meta is not None)
 
     @property
     def peers(self) -> str:

@@ -76,7 +76,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
             restore = ("restore", file, "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers)
             restored = await command(cluster, *restore)
             assert restored["digest"] == made["digest"]
-            assert restored["cluster_id"] != old_id
+            assert restored["ancestors"] == [old_id]
             code, _, err = await run_command(*restore)
             assert code == 5
             assert "data_dir_not_empty" in err
@@ -87,6 +87,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
         async with cluster.client() as kv:
             assert await verified(cluster) == (made["digest"], made["revision"] + RESTORED_AHEAD)
             assert [lease async for lease in kv.leases()]
+            assert (await kv.status()).ancestors == (old_id,)
             assert (await kv.put(b"more", b"")).revision == made["revision"] + RESTORED_AHEAD + 1
         cluster.join("n4")  # an empty node receives everything
         await until_voter(cluster, "n4")

@@ -25,7 +25,7 @@ import pytest
 
 import kvstore
 from kvstore.model import Member
-from kvstore.server.identity import cluster_id
+from kvstore.raft.birth import founding_id
 from kvstore.server.node import ServerOptions
 from tests.cluster.harness import free_ports, until
 from tests.cluster.histories import Ledger, everything, write
@@ -80,7 +80,7 @@ def options_of(path: Path, nodes: int) -> list[ServerOptions]:
         ServerOptions(
             name=member.name,
             data_dir=str(path / member.name),
-            cluster_id=cluster_id(names, "a token for tests"),
+            founding_id=founding_id(names, "a token for tests"),
             members=members,
             peer_listen=member.peer_address,
             client_listen=member.client_address,

@@ -196,7 +196,7 @@ async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
         assert "data_dir_mismatch" in await refusal("serve", *of_another)
         meta = node.data_dir / "META"
         before = meta.read_bytes()
-        meta.write_bytes(before.replace(b'"format":2', b'"format":9'))
+        meta.write_bytes(before.replace(b'"format":3', b'"format":9'))
         assert "data_format_newer" in await refusal(*arguments)
         meta.write_bytes(before)
         cluster.start("n1")

@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from kvstore import Refused
-from kvstore.server.identity import DataDirectory
+from kvstore.server.identity import DataDirectory, Meta
 from kvstore.system.env import SystemFiles
 from tests.cluster.harness import ClusterProcesses, free_ports, run_command, until
 from tests.patience import PATIENCE_S
@@ -42,7 +42,7 @@ async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: Clust
     (filled / "wal").mkdir(parents=True)
     (filled / "wal" / "notes").touch()
     of_another = DataDirectory(SystemFiles(), str(other))
-    of_another.claim("n4", "another-cluster")
+    of_another.claim(Meta.of("n4", "another-cluster"))
     of_another.close()
     here = ("--listen", peer, "--client-listen", client)
     open_to_all = ("--listen", f"0.0.0.0:{port}", "--client-listen", client, "--insecure")

@@ -403,6 +403,7 @@ class FakeNode:
         return model.NodeStatus(
             name=self.name,
             cluster_id=cluster.cluster_id,
+            ancestors=cluster.ancestors,
             role="leader" if leader is self else "follower",
             leader=leader.name if leader is not None else "",
             leader_client_address=cluster.leader_address,
@@ -423,6 +424,7 @@ class FakeCluster:
     def __init__(self, size: int = 1, store: Store | None = None, cluster_id: str = CLUSTER_ID) -> None:
         self.store: Store = store if store is not None else FakeStore()
         self.cluster_id = cluster_id
+        self.ancestors: tuple[str, ...] = ()
         self.nodes = [FakeNode(self, f"n{number}") for number in range(1, size + 1)]
         self.leader: FakeNode | None = self.nodes[0]
         self.term = 1

@@ -41,7 +41,11 @@ class Process:
             self.process = subprocess.Popen(
                 limited(self._command, self.descriptors_max),
                 cwd=ROOT,
-                env={**os.environ, **self.environment},
+                env={
+                    **os.environ,
+                    "KVSTORE_CLUSTER_FILE": str(self.log_path.with_name("cluster-id")),
+                    **self.environment,
+                },
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any, cast
 
 from kvstore import codec, model, versions
 from kvstore.errors import KvError, Unavailable
 from kvstore.meters import Meter
+from kvstore.raft.log.wal import Wal
 from kvstore.state.access import NODE, Access
-from kvstore.system.env import Environment, Files, Network
+from kvstore.system.env import Environment, Files, Network, SystemFiles
 from tests.fakes.network import VirtualTime
 
 
@@ -166,9 +166,7 @@ class FakeRaft:
         """Start. If there is a data directory without a log, create one."""
         self.running = self.started = True
         if self.data_dir:
-            wal = Path(self.data_dir) / "wal"
-            wal.mkdir(exist_ok=True)
-            (wal / f"{0:020d}.wal").touch()
+            Wal.open(SystemFiles(), f"{self.data_dir}/wal", node_id=self.node_id).release()
 
     async def stop(self) -> None:
         self.running = False

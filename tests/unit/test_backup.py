@@ -217,7 +217,7 @@ async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pyte
         before, after = await old.lease_status(lease, keys=True), await new.lease_status(lease, keys=True)
         assert (after.ttl_ms, after.keys) == (before.ttl_ms, before.keys)
         assert 3_500_000 < after.remaining_ms <= 3_600_000
-        assert (await old.status()).cluster_id != (await new.status()).cluster_id == result.cluster_id
+        assert (await new.status()).ancestors == result.ancestors == ((await old.status()).cluster_id,)
         # From here on it is a normal store.
         async with new.watch(prefix=b"") as watch:
             assert (await new.put(b"more", b"")).revision == made.revision + RESTORED_AHEAD + 1
@@ -435,7 +435,7 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         whole = machine.revision == 77 + RESTORED_AHEAD
         machine.close()
         directory = DataDirectory(files, "/data")
-        cluster = directory.belongs_to(EMBEDDED_NODE)
+        cluster = directory.meta().cluster_id if files.exists("/data/META") else ""
         if not cluster:
             assert not whole, f"a new node would start on it: {stops}"
         elif cluster == UNFINISHED:
@@ -459,14 +459,30 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
     assert stops > 20
 
 
+async def test_each_restore_is_another_cluster_and_names_all_its_ancestors(tmp_path: Path) -> None:
+    await fill(tmp_path / "first", Random(1))
+    await backed_up(tmp_path / "first", tmp_path / "file")
+    statuses = []
+    for name in ("one", "two", "grandchild"):
+        if name == "grandchild":
+            await backed_up(tmp_path / "one", tmp_path / "later")
+        restored(tmp_path / ("later" if name == "grandchild" else "file"), tmp_path / name)
+        async with kvstore.open_embedded(tmp_path / name) as kv:
+            statuses.append(await kv.status())
+    one, two, grandchild = statuses
+    assert one.cluster_id != two.cluster_id
+    assert one.ancestors == two.ancestors
+    assert grandchild.ancestors == (one.cluster_id, *one.ancestors)
+
+
 def test_only_nodes_restored_from_the_same_backup_form_a_cluster(tmp_path: Path) -> None:
     (tmp_path / "one").write_bytes(written())
     (tmp_path / "two").write_bytes(written(records=51))
     members = tuple(Member(name, f"{name}:1", "", "", True) for name in ("n1", "n2"))
-    ids = {
-        restored(tmp_path / file, tmp_path / f"{file}-{name}", members, name).cluster_id
-        for file, name in (("one", "n1"), ("one", "n2"), ("two", "n1"))
-    }
+    ids = set()
+    for file, name in (("one", "n1"), ("one", "n2"), ("two", "n1")):
+        restored(tmp_path / file, tmp_path / f"{file}-{name}", members, name)
+        ids.add(offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / f"{file}-{name}"))["cluster_id"])
     assert len(ids) == 2
     found = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "one-n1"), digest=True)
     assert [member["name"] for member in found["members"]] == ["n1", "n2"]

@@ -204,7 +204,7 @@ def test_a_restore_reads_the_token_where_a_node_does(
         assert (
             run(["restore", file, "--name", "n1", "--data-dir", str(directory / data_dir), "-o", "json", *options]) == 0
         )
-        return str(json.loads(capsys.readouterr().out)["cluster_id"])
+        return str(json.loads((directory / data_dir / "META").read_bytes())["cluster_id"])
 
     monkeypatch.delenv("KVSTORE_CLUSTER_TOKEN", raising=False)
     none, given = cluster_id("a"), cluster_id("b", "--cluster-token", "t")

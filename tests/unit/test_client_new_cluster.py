@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -176,3 +178,58 @@ async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCl
         await given.start()
         await writing
     assert not learned.writes
+
+
+async def answer_or_refusal(kv: kvstore.Client) -> str:
+    """Return the id of the cluster that answers at new connections, or the message of `wrong_cluster`."""
+    await until(lambda: all(link.state is LinkState.IDLE for link in links(kv)))
+    await until(lambda: all(link.retry_at < asyncio.get_running_loop().time() for link in links(kv)))
+    try:
+        return (await kv.status(timeout=PATIENCE_S)).cluster_id
+    except Refused as error:
+        if error.code != "wrong_cluster":
+            raise
+        return error.message
+
+
+async def test_a_cluster_file_follows_descendants_and_refuses_others_until_a_person_agrees(
+    cluster: FakeCluster, tmp_path: Path
+) -> None:
+    file = tmp_path / "new folder" / "cluster-id"
+
+    async def meets(cluster_id: str, *ancestors: str) -> str:
+        await stop(cluster)
+        cluster.ancestors = ancestors
+        await start_another(cluster, cluster_id)
+        return await answer_or_refusal(kv)
+
+    async with kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
+        await kv.put(b"a", b"1")
+        assert await meets("grandchild", "child", "fake-cluster") == "grandchild"
+        assert file.read_text() == "grandchild\n"
+        assert "echo fake-cluster >" in await meets("fake-cluster"), "the way back loses writes"
+        assert "echo sibling >" in await meets("sibling", "child", "fake-cluster")
+        file.unlink()
+        assert "echo empty >" in await meets("empty"), "a file that is gone is not an agreement"
+        file.write_text("empty\n")
+        assert await answer_or_refusal(kv) == "empty"
+    await stop(cluster)
+    await start_another(cluster, "after a restart")
+    async with kvstore.connect(f"kvstore://{cluster.endpoints}?cluster_file={quote(str(file))}") as kv:
+        with pytest.raises(Refused, match="echo 'after a restart' >"):
+            await kv.put(b"a", b"2")
+    assert not any(node.writes for node in cluster.nodes)
+
+
+async def test_a_cluster_file_that_cannot_be_used_is_not_ignored(
+    cluster: FakeCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with kvstore.connect(cluster.endpoints, cluster_file=str(tmp_path)) as kv:
+        with pytest.raises(Refused, match="cannot read"):
+            await kv.get(b"a")
+    async with kvstore.connect(cluster.endpoints, cluster_file="/proc/cluster-id") as kv:
+        await kv.get(b"a")
+        assert "cannot write /proc/cluster-id" in caplog.text
+        await stop(cluster)
+        await start_another(cluster, "empty")
+        assert "echo empty >" in await answer_or_refusal(kv)

@@ -17,10 +17,11 @@ from msgspec import Raw
 import kvstore
 from kvstore import codec, model
 from kvstore.errors import KvError, Refused, StartupError, Unavailable
+from kvstore.raft.birth import born_id, founding_id
 from kvstore.raft.node import RaftNode
 from kvstore.server import reads as reads_module
 from kvstore.server.chores import Chores
-from kvstore.server.identity import DataDirectory, check_name, cluster_id, is_loopback
+from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.native import NativeDoor
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import Reads, Waiting
@@ -28,7 +29,7 @@ from kvstore.system.env import Environment, Log, SystemFiles, system_environment
 from tests.patience import PATIENCE_S, until
 from tests.unit.server_fakes import Answers, FakeRaft, RecordingLog, World, virtual_environment
 
-OURS = cluster_id(["n1", "n2"], "token")
+OURS = founding_id(["n1", "n2"], "token")
 
 
 def node_of(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **changed: object) -> ServerNode:
@@ -300,7 +301,11 @@ async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -
         assert refused.value.code == code
         assert not other.running
     await node.stop()
-    for changed in ({"name": "n2"}, {"cluster_id": cluster_id(["n1", "n2"], "another token")}):
+    for changed in (
+        {"name": "n2"},
+        {"cluster_id": "another"},
+        {"founding_id": founding_id(["n1", "n2"], "another token")},
+    ):
         with pytest.raises(StartupError) as refused:
             await node_of(tmp_path, FakeRaft(), **changed).start()
         assert refused.value.code == "data_dir_mismatch"
@@ -322,7 +327,7 @@ async def test_a_first_start_that_failed_leaves_a_directory_that_a_corrected_one
     assert not (tmp_path / "n1" / "META").exists()
     votes = [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()]
     assert votes, "it got as far as its log"
-    corrected = node_of(tmp_path, FakeRaft(), cluster_id=cluster_id(["n1", "n2"], "the right token"))
+    corrected = node_of(tmp_path, FakeRaft(), cluster_id=founding_id(["n1", "n2"], "the right token"))
     await corrected.start()
     assert (tmp_path / "n1" / "META").exists()
     assert [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()] == votes
@@ -410,18 +415,18 @@ async def test_a_claimed_directory_without_its_log_is_refused(tmp_path: Path, le
 async def test_one_flipped_bit_in_meta_is_damage_and_an_older_meta_is_read(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     directory = DataDirectory(SystemFiles(), str(path))
-    directory.claim("n1", "x")
+    directory.claim(Meta.of("n1", "x", ("parent",), ("a", "b")))
     whole = (path / "META").read_bytes()
-    assert directory.belongs_to("n1") == "x"
+    assert directory.meta().ancestors == ("parent",)
     for bit in range(8 * len(whole)):
         flipped = bytearray(whole)
         flipped[bit // 8] ^= 1 << bit % 8
         (path / "META").write_bytes(flipped)
         with pytest.raises(StartupError) as refused:
-            directory.belongs_to("n1")
+            directory.meta()
         assert refused.value.code in ("state_damaged", "data_format_newer"), flipped
     (path / "META").write_bytes(b'{"format":1,"name":"n1","cluster_id":"x"}')
-    assert directory.belongs_to("n1") == "x"
+    assert directory.meta().cluster_id == "x"
     directory.close()
 
 
@@ -436,7 +441,7 @@ async def test_insecure_allows_any_address_with_a_warning(tmp_path: Path) -> Non
 def test_a_directory_of_a_newer_format_or_with_a_damaged_meta_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     for content, code in (
-        (b'{"format":3,"name":"n1","cluster_id":"x","more":1}', "data_format_newer"),
+        (b'{"format":4,"name":"n1","cluster_id":"x","more":1}', "data_format_newer"),
         (b'{"format":2,"name":"n1","cluster_id":"x"}', "state_damaged"),
         (b'{"format":2,"name":"n1","cluster_id":"y","checksum":"3f16bd10"}', "state_damaged"),
         (b'{"format":1', "state_damaged"),
@@ -445,16 +450,21 @@ def test_a_directory_of_a_newer_format_or_with_a_damaged_meta_is_refused(tmp_pat
         directory = DataDirectory(SystemFiles(), str(path))
         (path / "META").write_bytes(content)
         with pytest.raises(StartupError) as refused:
-            directory.claim("n1", "x")
+            directory.check("n1", "x")
         assert refused.value.code == code
         assert (path / "META").read_bytes() == content
         directory.close()
 
 
-def test_the_cluster_id_depends_on_names_and_token() -> None:
-    assert cluster_id(["b", "a"], "t") == cluster_id(["a", "b"], "t")
-    ids = {cluster_id(*case) for case in ((["a", "b"], "t"), (["ab"], "t"), (["a"], "bt"), (["a", "b"], "u"))}
+def test_the_founding_id_depends_on_names_and_token() -> None:
+    assert founding_id(["b", "a"], "t") == founding_id(["a", "b"], "t")
+    ids = {founding_id(*case) for case in ((["a", "b"], "t"), (["ab"], "t"), (["a"], "bt"), (["a", "b"], "u"))}
     assert len(ids) == 4
+
+
+def test_the_id_of_an_older_cluster_is_still_that_of_its_settings() -> None:
+    assert founding_id(["n1", "n2", "n3"], "t") == "fafa398cdd6c4cf3dc38bf58bf5c21b1"
+    assert born_id(OURS, ["a", "b"]) == born_id(OURS, ["b", "a"]) != born_id(OURS, ["a", "c"])
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "localhost:1", "[::1]:1"])

@@ -38,6 +38,8 @@ from kvstore.system.certificates import names_of
 
 PROTOCOL_VERSION = 1
 MAGIC = b"kvpeer"
+# The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/birth.py`).
+UNBORN = "unborn-"
 
 # The leader's largest append is 4 MiB, or one entry of about 1.6 MiB. No correct frame is twice as large.
 FRAME_BYTES_MAX = 8 * 1024 * 1024
@@ -85,6 +87,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     - `member_at`: the place (term, index) in the log since which it is a member under this name and id. (0, 0) if its
       own log and state do not say so.
     - `version`: the version that its state machine understands.
+    - `founders`: the node ids from which its cluster was born. Empty if this node was not a founder.
     """
 
     cluster_id: str
@@ -94,6 +97,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     client_address: str = ""
     member_at: tuple[int, int] = (0, 0)
     version: int = 1
+    founders: tuple[str, ...] = ()
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, gc=False):

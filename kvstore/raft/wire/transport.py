@@ -36,6 +36,7 @@ from kvstore.errors import KvError, StartupError, Unavailable, error_for
 from kvstore.raft.wire.connection import (
     FRAME_BYTES_MAX,
     TICK_S,
+    UNBORN,
     Connection,
     Hello,
     Identity,
@@ -357,10 +358,7 @@ class Transport:
                 return "certificate_missing", f"{them.name} shows no certificate of a node"
             return "certificate_mismatch", f"{them.name} shows a certificate for {', '.join(sorted(names))}"
         if them.cluster_id != us.cluster_id:
-            return "wrong_cluster", (
-                f"{them.name} belongs to cluster {them.cluster_id}, but {us.name} to {us.cluster_id}: their initial "
-                "members or cluster tokens differ"
-            )
+            return _other_cluster(us, them)
         if connection.dialled and them.name != connection.peer:
             return "member_unknown", f"the address of {connection.peer} leads to {them.name}"
         if not connection.dialled and hello.to != us.name:
@@ -476,6 +474,22 @@ class Transport:
         self._ticking.start(TICK_S, self._tick)
         for connection in list(self._connections):
             connection.tick()
+
+
+def _other_cluster(one: Identity, other: Identity) -> tuple[str, str]:
+    """Return (error code, message) for two nodes whose cluster ids differ."""
+    for unborn, born in ((one, other), (other, one)):
+        if unborn.cluster_id.startswith(UNBORN) and unborn.node_id in born.founders:
+            return "unavailable", f"{unborn.name} is about to learn that its cluster was born"
+        if unborn.cluster_id.startswith(UNBORN) and not born.cluster_id.startswith(UNBORN):
+            return "wrong_cluster", (
+                f"{born.name} belongs to cluster {born.cluster_id}, and the data directory of {unborn.name} is new. If "
+                f"{unborn.name} has lost its disk, remove it with `kvstore leave {unborn.name}`, then join it again"
+            )
+    return "wrong_cluster", (
+        f"{other.name} belongs to cluster {other.cluster_id}, but {one.name} to {one.cluster_id}: they began with "
+        "other members, another cluster token, or other disks"
+    )
 
 
 class _Closed(asyncio.Protocol):

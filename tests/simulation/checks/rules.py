@@ -71,6 +71,10 @@ RULES = {
         "a node and its engine work with the newest configuration in its log; a change adds or removes at most one "
         "voter, and there is one change at a time"
     ),
+    "one identity": (
+        "all founders get the same cluster id; a node with an empty disk never gets it, and begins another cluster "
+        "only if all founders are empty; nodes of two clusters do not talk"
+    ),
     "node stopped": "a node stops taking part only because of an injected fault, or because it was removed",
     "whole at the end": (
         "once everything is healed, every member has applied the same entries, with all that were acknowledged"

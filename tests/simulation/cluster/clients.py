@@ -210,7 +210,7 @@ class Operator:
         dawdles_until_s = world.time.now_s + (0.0 if world.is_over else self._chance.choice([0.0, 3.0]))
         while True:
             status = await self.client.status()
-            if not machine.is_up:
+            if machine.process is None:
                 if machine.is_broken:
                     return
                 others = tuple(member for member in status.members if member.name != name)

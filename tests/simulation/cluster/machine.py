@@ -15,11 +15,13 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Callable, Coroutine
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.errors import StartupError
 from kvstore.model import Member
+from kvstore.raft.birth import founding_id
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Environment
@@ -122,16 +124,14 @@ class _ProcessLoop(VirtualLoop):
 class Process:
     """One run of a node, with its scheduler, its loop and its environment."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, files: FaultyFiles) -> None:
         self.machine = machine
         self.is_alive = True
         self._time = machine.world.time
         self._clock = machine.clock
         self.loop = _ProcessLoop(self.call_later, machine.clock.monotonic, self._loop_failed)
         self.loop.machine = machine
-        self.env = Environment(
-            machine.clock, machine.chance, self, machine.world.network.host(machine.name), machine.files
-        )
+        self.env = Environment(machine.clock, machine.chance, self, machine.world.network.host(machine.name), files)
 
     # --- env.Scheduler ------------------------------------------------------------------------------------------------
 
@@ -231,6 +231,15 @@ class StoryLog:
     warning = error = info
 
 
+class _Silent:
+    """A log that tells nothing, so that no fault waits for its events."""
+
+    def info(self, event: str, /, **fields: Any) -> None:
+        """Drop the line."""
+
+    warning = error = info
+
+
 class _Disk(FaultyFiles):
     """The disk of one machine. When it fails, the machine's node may report that, and the fault counts as happened."""
 
@@ -307,6 +316,12 @@ class Machine:
         self.process: Process | None = None
         self.node: ServerNode | None = None
         self.starting: ServerNode | None = None
+        # It starts with the line of a founder, `serve --peers`, also if its disk is empty.
+        self.is_founder = False
+        # The node that runs while the real disk is away (`empty_disks.py`). The checks do not look into it.
+        self.on_empty_disk: ServerNode | None = None
+        # The starts that wait for a birth. Keep them: to collect one would run the code of a dead process.
+        self._births: list[asyncio.Task[None]] = []
         # Error codes with which this machine's node may stop taking part. A fault adds them when it strikes.
         self.expected_failures: set[str] = set()
         # Why the disk is lost for good: the machine must not be used again, and its node is to be replaced.
@@ -345,25 +360,19 @@ class Machine:
 
     def boot(self, members: tuple[Member, ...] | None = None) -> bool:
         """Start the node. `members` are the first members of a new cluster. Returns False if the node refuses to start
-        or dies while it starts."""
+        or dies while it starts. A founder without a cluster is not up until the cluster is born."""
         assert self.process is None
         if members is not None:
             self.members = members
         world = self.world
-        world.network.revive(self.name)
-        self.ready_at_s = world.time.now_s
-        self.process = process = Process(self)
-        options = ServerOptions(
-            name=self.name,
-            data_dir=DATA_DIR,
-            cluster_id=world.cluster_id,
-            members=self.members,
-            peer_listen=self.peer_address,
-            client_listen=self.client_address,
-        )
+        process, options = self._new_process(self.files)
         world.nemesis.booting(self)
-        self.starting = node = build_node(options, process.env, StoryLog(self), self._open_storage)
+        node = build_node(options, process.env, StoryLog(self), self._open_storage)
         self._listen_to_recovery(node)
+        if self.is_founder and not self.files.exists(f"{DATA_DIR}/META"):
+            self._found(process, node, partial(self._born, node))
+            return True
+        self.starting = node
         outer = asyncio._get_running_loop()
         asyncio._set_running_loop(process.loop)
         try:
@@ -390,6 +399,44 @@ class Machine:
         self.node = node
         self._is_up("up")
         return True
+
+    def boot_with_empty_disk(self) -> None:
+        """Start the node on an empty disk. The real disk stays as it is, for the next `boot`."""
+        files = FaultyFiles(Random(self.chance.getrandbits(64)))
+        process, options = self._new_process(files)
+        self.on_empty_disk = build_node(options, process.env, _Silent(), partial(FileStorage, files))
+        self._found(process, self.on_empty_disk, lambda: None)
+
+    def _new_process(self, files: FaultyFiles) -> tuple[Process, ServerOptions]:
+        world = self.world
+        world.network.revive(self.name)
+        self.ready_at_s = world.time.now_s
+        self.process = Process(self, files)
+        return self.process, ServerOptions(
+            name=self.name,
+            data_dir=DATA_DIR,
+            founding_id=founding_id([member.name for member in self.members], "simulated") if self.is_founder else "",
+            cluster_id="" if self.is_founder else world.cluster_id,
+            members=self.members,
+            peer_listen=self.peer_address,
+            client_listen=self.client_address,
+        )
+
+    def _found(self, process: Process, node: ServerNode, born: Callable[[], None]) -> None:
+        """Start a node that has to wait for the birth of its cluster."""
+
+        async def start() -> None:
+            try:
+                await node.start()
+            except Exception as error:
+                self.world.violation("starts again", f"{self.name} raised {error!r} at the birth", error)
+            born()
+
+        process.enter(lambda: self._births.append(process.loop.create_task(start())))
+
+    def _born(self, node: ServerNode) -> None:
+        self.node = node
+        self._is_up("up")
 
     def _listen_to_recovery(self, node: ServerNode) -> None:
         """Listen for a node that opens its log and state again. For the checks this is the same as a restart."""
@@ -423,6 +470,7 @@ class Machine:
         assert self.process is None
         self.files = self._new_disk(Random(self.chance.getrandbits(64)))
         self.is_broken = "wiped"
+        self.is_founder = False  # it will start with the id of the cluster, so that only its node id gives it away
 
     def _new_disk(self, chance: Random) -> _Disk:
         disk = _Disk(chance)
@@ -487,7 +535,7 @@ class Machine:
         if self.node is not None:
             self.world.checks.crashed(self)
         process.is_alive = False
-        self.process = self.node = None
+        self.process = self.node = self.on_empty_disk = None
         self.world.network.kill(self.name, silently=silently)
         self.ready_at_s = 0.0
         self.thread_lag_s = 0.0

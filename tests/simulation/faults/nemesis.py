@@ -2,7 +2,7 @@
 
 A fault is a method of `Nemesis` whose name stands in `FAULTS`. Each run chooses some of the kinds and a pace, because
 different runs find more than runs that all do everything. Faults may overlap, within two bounds. Fewer than a
-majority of the disks may be lost at a time, because nobody can bring back data that a majority has lost. And the
+majority of the disks may be lost for good, because nobody can bring back data that a majority has lost. And the
 operator does one thing at a time.
 
 To add a fault, write the method, add its line to `FAULTS`, and describe it in `docs/simulation.md`.
@@ -16,6 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import KvError
+from tests.simulation.faults.empty_disks import EmptyDisks
 from tests.simulation.faults.rare import RARE_FAULTS, RareFaults
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ FAULTS: dict[str, float] = {
     "hand over": 2,
     "join and leave": 2,
     "replace": 1,
+    "empty disks": 1,
     **RARE_FAULTS,
 }
 # Each run must have four kinds of fault that really happened (`campaign.py`). Some wait for an event that may not come,
@@ -71,7 +73,7 @@ KEPT_MESSAGES = 12
 FULL_MAX_S, FILL_EVERY_S = 15.0, 0.5
 
 
-class Nemesis(RareFaults):
+class Nemesis(EmptyDisks, RareFaults):
     """Causes faults until it is told to end. Then it heals everything except the disks that are lost for good."""
 
     def __init__(self, world: World) -> None:
@@ -107,6 +109,8 @@ class Nemesis(RareFaults):
         world.clear_ambushes()
         world.network.heal()
         for machine in world.machines.values():
+            if machine.on_empty_disk is not None:
+                machine.switch_off()
             machine.files.sync_takes = None
             machine.files.fail_sync(0)
             machine.files.stop_after = None

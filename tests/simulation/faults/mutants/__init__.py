@@ -8,13 +8,14 @@ finds the seed and writes the table in docs/mutants.md.
 The modules are named after the broken part: `of_messages` (the guard's rules about replication), `of_elections` (votes,
 hand-overs, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log` and
 `of_the_state` (durability), `of_requests` (exactly once, in the state machine, the server and the client), `of_leases`,
-`of_watches`, `of_locks`, `of_access`, and `of_commands` (those of Redis).
+`of_watches`, `of_locks`, `of_birth`, `of_access`, and `of_commands` (those of Redis).
 """
 
 from __future__ import annotations
 
 from tests.simulation.faults.mutants import (
     of_access,
+    of_birth,
     of_commands,
     of_elections,
     of_leases,
@@ -40,6 +41,7 @@ _ALL = [
         of_seams,
         of_the_log,
         of_the_state,
+        of_birth,
         of_requests,
         of_leases,
         of_watches,

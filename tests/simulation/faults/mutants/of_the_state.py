@@ -113,10 +113,10 @@ def directory_is_claimed_first(patches: Patches) -> None:
     """META is written before the log whose existence it asserts."""
     patches.rewrite(
         ServerNode,
-        "start",
+        "_open",
         (
-            "self._directory.check(options.name, options.cluster_id)",
-            "self._directory.claim(options.name, options.cluster_id)",
+            "self._directory.first_log(self._env.chance)",
+            "self._directory.claim(Meta.of(options.name, options.cluster_id))",
         ),
     )
 

@@ -1,0 +1,82 @@
+"""A file outside the store in which a program remembers the id of its cluster.
+
+Without it, a program cannot tell its cluster from an empty one that has begun at the same addresses. With it, a client
+uses only the remembered cluster and its descendants: clusters that were restored or recovered from it. A person agrees
+to another cluster by writing that cluster's id into the file. The file is read at each new connection.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import tempfile
+from pathlib import Path
+
+# An id has 32 characters. More is not read, so a wrong path to a large file does no harm.
+_BYTES_MAX = 100
+
+_log = logging.getLogger("kvstore")
+
+
+class ClusterFile:
+    """Several processes may share the file. If it is missing or empty, the first cluster that answers is remembered."""
+
+    def __init__(self, path: str) -> None:
+        self._path = Path(path)
+        self._read = ""  # the last content
+        self._remembered = ""  # newer than the content, if the file cannot be written
+
+    def objection(self, cluster_id: str, ancestors: tuple[str, ...] = ()) -> str:
+        """Return why the client must not use this cluster, and what a person can do. Empty if it may."""
+        try:
+            with self._path.open("rb") as file:
+                content = file.read(_BYTES_MAX).decode(errors="replace").strip()
+        except FileNotFoundError:
+            content = ""
+        except OSError as error:
+            return f"cannot read {self._path}, which names the cluster of this program: {error.strerror}"
+        if content and content != self._read:
+            self._read = self._remembered = content
+        if self._remembered in ("", cluster_id, *ancestors):
+            return ""
+        return (
+            f"this is cluster {cluster_id}, which is not the cluster that {self._path} remembers, and was not restored "
+            "from it. So its data may be missing. Check the endpoints and the disks of the nodes. If this cluster is "
+            f"the right one, run: echo {shlex.quote(cluster_id)} > {shlex.quote(str(self._path))}"
+        )
+
+    def remember(self, cluster_id: str) -> None:
+        """Write the id durably. If that fails, log a warning, and remember it as long as this process runs."""
+        if cluster_id == self._remembered:
+            return
+        self._remembered = cluster_id
+        try:
+            self._write(cluster_id)
+        except OSError as error:
+            _log.warning(
+                "cannot write %s (%s): write the id %s into it, so that this program knows its cluster after a restart",
+                self._path,
+                error.strerror,
+                cluster_id,
+            )
+        else:
+            self._read = cluster_id
+
+    def _write(self, cluster_id: str) -> None:
+        folder = self._path.parent
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        handle, draft = tempfile.mkstemp(dir=folder, prefix=f".{self._path.name}.")
+        try:
+            with open(handle, "w") as file:
+                file.write(f"{cluster_id}\n")
+                file.flush()
+                os.fsync(handle)
+            os.replace(draft, self._path)
+        finally:
+            Path(draft).unlink(missing_ok=True)
+        handle = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(handle)
+        finally:
+            os.close(handle)

@@ -1,0 +1,191 @@
+"""The birth of a cluster: its first members, the *founders*, agree on an id that no other cluster has.
+
+The id has two halves. The first is a hash of the founders' names and the cluster token. The second is a hash of their
+node ids, which are random, and are lost with a disk. So empty disks can never give the id of an earlier cluster.
+
+1. A founder that has no cluster yet is *unborn*. It connects only to unborn founders with the same settings.
+2. When it has heard the node ids of all founders, it tells them the id that follows from these.
+3. When all of them have told it the same id, the cluster is born. So each founder was still unborn after all these
+   node ids existed. A node that has a cluster never says such a thing, and a node that is down says nothing.
+4. A founder may miss that moment. The others then dial it, and name the founders' node ids in their handshake. If its
+   own is among them, it takes their id. Otherwise it has lost its disk, and it waits for a person.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterable, Sequence
+
+from kvstore.model import Member
+from kvstore.raft.wire.connection import UNBORN, Hello
+from kvstore.raft.wire.transport import Connection, Identity, Transport
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment, Log
+
+_HALF = 16  # hexadecimal digits
+# Founders are started by hand, one after the other. After this long, and then again and again, the log says who is
+# missing.
+_REMIND_S = 10.0
+
+
+def _hash(*parts: str) -> str:
+    digest = hashlib.sha256()
+    for part in (part.encode(errors="surrogateescape") for part in parts):
+        digest.update(len(part).to_bytes(4, "big") + part)
+    return digest.hexdigest()[: 2 * _HALF]
+
+
+def founding_id(names: Iterable[str], token: str) -> str:
+    """Return a hash of the founders' names and the cluster token.
+
+    A cluster that was born before ids had a random half has this hash as its whole id.
+    """
+    return _hash("kvstore cluster 1", token, *sorted(names))
+
+
+def born_id(founding: str, node_ids: Iterable[str]) -> str:
+    """Return the id of the cluster that founders with this `founding_id` and these node ids give birth to."""
+    return founding[:_HALF] + _hash(founding, *sorted(node_ids))[:_HALF]
+
+
+def from_backup(founding: str, backup_sha256: bytes) -> str:
+    """Return the `founding_id` of restored founders. They meet only if all have restored the same backup."""
+    return founding[:_HALF] + _hash(founding, backup_sha256.hex())[:_HALF]
+
+
+def is_founded_with(cluster_id: str, founding: str) -> bool:
+    """Return whether a cluster began with the names and the token of this `founding_id`."""
+    return cluster_id[:_HALF] == founding[:_HALF]
+
+
+class Birth:
+    """The part of one unborn founder. It uses the port for nodes until consensus starts."""
+
+    def __init__(
+        self, env: Environment, log: Log, founding: str, own: Member, founders: Sequence[Member], listen_address: str
+    ) -> None:
+        """`own` has the name and the node id of this founder. The node id must be on the disk already."""
+        self._log = log
+        self._founding = founding
+        self._own = own
+        self._listen_address = listen_address
+        self._others = {member.name: member.peer_address for member in founders if member.name != own.name}
+        self._node_ids = {own.name: own.node_id}
+        self._told: dict[str, bytes] = {}  # founder -> the id that it has named last
+        self._objections: dict[str, str] = {}  # founder -> why it cannot take part
+        self._born: asyncio.Future[tuple[str, ...]] = asyncio.get_running_loop().create_future()
+        self._reminder = Countdown(env.scheduler.call_later)
+        identity = Identity(UNBORN + founding, own.name, own.node_id)
+        self._transport = _BirthTransport(env, identity, listen_address, self, log)
+
+    async def wait(self) -> tuple[str, ...]:
+        """Return the node ids of all founders when the cluster is born. That may be never. Raises `StartupError` if
+        the port for nodes cannot be used."""
+        try:
+            if self._listen_address:
+                await self._transport.start()
+            self._transport.set_peers(self._others)
+            self._reminder.start(_REMIND_S, self._remind)
+            self._decide()
+            return await self._born
+        finally:
+            self._reminder.stop()
+            self._transport.stop()
+
+    @property
+    def why_waiting(self) -> str:
+        """The reason why this node waits, with advice for a person."""
+        if self._objections:
+            return self._objections[min(self._objections)]
+        missing = [name for name in self._others if not self._transport.connected(name)] or list(self._others)
+        return (
+            f"{self._own.name} has no cluster yet, and waits for {', '.join(sorted(missing))}: a new cluster begins "
+            "only when all its first members run, and none of them has a cluster. If this node has lost its disk, see "
+            '"Nodes have lost their disks" in docs/operations.md'
+        )
+
+    def met_other(self, identity: Identity) -> None:
+        """Learn from a node that has a cluster, or that would found another one."""
+        name, own = identity.name, self._own.name
+        if name not in self._others or self._born.done():
+            return
+        founders = identity.founders
+        if self._own.node_id in founders and identity.cluster_id == born_id(self._founding, founders):
+            self._born.set_result(founders)
+            return
+        if identity.cluster_id.startswith(UNBORN):
+            objection = (
+                f"{own} and {name} cannot begin a cluster together: give both the same names in --peers and the same "
+                "cluster token. If one of them was restored, restore the same backup on both"
+            )
+        else:
+            objection = (
+                f"{name} belongs to cluster {identity.cluster_id}, and the data directory of {own} does not. So {own} "
+                f"stays out. If it has lost its disk, stop it, run `kvstore leave {own}`, and then `kvstore join`. If "
+                f"most nodes have lost their disks, keep the directory of {name}, and see `kvstore recover --help`"
+            )
+        if self._objections.get(name) != objection:
+            self._objections[name] = objection
+            self._log.error("no cluster", code="wrong_cluster", message=objection)
+
+    # --- called by the transport --------------------------------------------------------------------------------------
+
+    def accept(self, identity: Identity) -> tuple[str, str] | None:
+        refusal = self.judge(identity)
+        if refusal is None and self._node_ids.get(identity.name) != identity.node_id:
+            self._node_ids[identity.name] = identity.node_id
+            for name in self._others:
+                self.peer_up(name)
+        if refusal is None:
+            self._objections.pop(identity.name, None)
+        return refusal
+
+    def judge(self, identity: Identity) -> tuple[str, str] | None:
+        if identity.name in self._others:
+            return None
+        return "member_unknown", f"{identity.name} is not among the first members of this cluster"
+
+    def peer_up(self, name: str) -> None:
+        if proposed := self._proposed():
+            self._transport.send(name, proposed)
+
+    def peer_down(self, name: str) -> None:
+        """Do nothing: what a founder has said stays true."""
+
+    def peer_drained(self, name: str) -> None:
+        """Do nothing: a few bytes fill no queue."""
+
+    def received(self, name: str, body: bytes) -> None:
+        self._told[name] = body
+        self._decide()
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _proposed(self) -> bytes:
+        """Return the id that follows from the node ids. Empty until all founders were heard."""
+        is_complete = len(self._node_ids) > len(self._others)
+        return born_id(self._founding, self._node_ids.values()).encode() if is_complete else b""
+
+    def _decide(self) -> None:
+        proposed = self._proposed()
+        if proposed and all(self._told.get(name) == proposed for name in self._others) and not self._born.done():
+            self._born.set_result(tuple(sorted(self._node_ids.values())))
+
+    def _remind(self) -> None:
+        self._reminder.start(6 * _REMIND_S, self._remind)
+        self._log.warning("no cluster yet", message=self.why_waiting)
+
+
+class _BirthTransport(Transport):
+    """Shows `Birth` the nodes that it refuses because they have another cluster id."""
+
+    def __init__(self, env: Environment, identity: Identity, listen_address: str, birth: Birth, log: Log) -> None:
+        super().__init__(env, identity, listen_address, birth, log, frame_bytes_max=1024)  # for an id, or a refusal
+        self._birth = birth
+
+    def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
+        refusal = super().judge(connection, hello)
+        if refusal is not None and refusal[0] in ("wrong_cluster", "unavailable"):
+            self._birth.met_other(hello.identity)
+        return refusal

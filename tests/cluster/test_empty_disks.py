@@ -1,0 +1,104 @@
+"""Nodes come back with empty disks and their usual line. No second cluster may get the identity of the first."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import codec
+from kvstore.errors import Refused
+from tests.cluster.harness import ClusterProcesses, run_command, until
+from tests.cluster.test_processes import refusal
+from tests.patience import PATIENCE_S
+
+
+def wipe(cluster: ClusterProcesses, *names: str) -> None:
+    for name in names:
+        if cluster.nodes[name].running:
+            cluster.kill(name)
+        shutil.rmtree(cluster.nodes[name].data_dir)
+
+
+async def until_it_says(cluster: ClusterProcesses, name: str, words: str) -> None:
+    async def says() -> bool:
+        answer = await cluster.ask(name, codec.StatusRequest(2), PATIENCE_S)
+        return isinstance(answer, codec.Failure) and words in answer.message
+
+    await until(says, PATIENCE_S, f"{name} says {words!r}")
+
+
+async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path: Path) -> None:
+    file = tmp_path / "cluster-id"
+    async with ClusterProcesses(tmp_path) as cluster, kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
+        await kv.put(b"order", b"1", timeout=PATIENCE_S)
+        await cluster.converged()
+        first = cluster.cluster_id
+        assert file.read_text() == f"{first}\n"
+        cluster.kill("n1")
+        wipe(cluster, "n2", "n3")
+        cluster.start("n2")
+        cluster.start("n3")
+        for name in ("n2", "n3"):
+            await until_it_says(cluster, name, "waits for n1:")
+        cluster.start("n1")
+        await until_it_says(cluster, "n2", f"n1 belongs to cluster {first}")
+        assert cluster.stop("n2") == 0, "a signal ends a node that waits"
+        assert not (cluster.nodes["n2"].data_dir / "META").exists()
+
+        cluster.stop("n1")
+        code, _, err = await run_command("recover", str(cluster.nodes["n1"].data_dir), "--name", "n1", "--yes")
+        assert code == 0, err
+        cluster.knowing.add("n1")
+        cluster.start("n1")
+        record = await kv.get(b"order", timeout=PATIENCE_S)
+        assert record is not None, "the program follows the recovered cluster"
+        status = await kv.status(timeout=PATIENCE_S)
+        assert status.ancestors == (first,)
+        assert file.read_text() == f"{status.cluster_id}\n"
+
+        joined = cluster.join("n4")
+
+        async def knows_the_ancestor() -> bool:
+            answer = await cluster.ask(joined.name, codec.StatusRequest(2), PATIENCE_S)
+            return isinstance(answer, codec.StatusAnswer) and answer.status.ancestors == (first,)
+
+        await until(knows_the_ancestor, PATIENCE_S, "a node that joins names the ancestor as well")
+
+
+async def test_empty_disks_of_all_founders_give_another_cluster_which_programs_refuse(tmp_path: Path) -> None:
+    file = tmp_path / "cluster-id"
+    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+        first = cluster.cluster_id
+        async with kvstore.connect(cluster.endpoints, cluster_file=str(file), timeout_s=PATIENCE_S) as kv:
+            await kv.put(b"order", b"1")
+            wipe(cluster, "n1")
+            cluster.start("n1")
+            await cluster.leader()
+            assert cluster.cluster_id != first
+            async with kvstore.connect(cluster.endpoints, cluster_id=first, timeout_s=PATIENCE_S) as pinned:
+                for client in (pinned, kv):
+                    with pytest.raises(Refused) as caught:
+                        await client.get(b"order")
+                    assert caught.value.code == "wrong_cluster"
+            assert f"echo {cluster.cluster_id} > {file}" in caught.value.message
+
+
+async def test_data_without_meta_does_not_count_as_empty_and_can_be_recovered(tmp_path: Path) -> None:
+    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv:
+        await kv.put(b"order", b"1")
+        node = cluster.nodes["n1"]
+        node.signal(signal.SIGKILL)
+        node.reap()
+        (node.data_dir / "META").unlink()
+        assert "but no META" in await refusal(
+            *cluster.serve_arguments("n1"), "--peers", f"{cluster.peers},n2=127.0.0.1:1"
+        )
+        code, _, err = await run_command("recover", str(node.data_dir), "--name", "n1", "--yes")
+        assert code == 0, err
+        cluster.knowing.add("n1")
+        cluster.start("n1")
+        assert await kv.get(b"order") is not None
