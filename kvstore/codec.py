@@ -437,6 +437,11 @@ class FrameReader:
         self._need_bytes = 0  # the buffer holds no complete frame before it has this size
         self.frame_bytes_max = frame_bytes_max
 
+    @property
+    def held_bytes(self) -> int:
+        """The size of the frame that is not complete yet."""
+        return len(self._buffer)
+
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yield every body that is complete now. Raises the error of `oversized`."""
         if self._buffer:

@@ -44,6 +44,9 @@ LINE_MAX = 16 * WINDOW
 # shorter, it is renewed more often.
 RENEW_EVERY_S = 20.0
 
+# The leader gives these refusals by itself, for what holds at that moment. They say nothing about an earlier attempt.
+_REFUSED_BEFORE_THE_LOG = frozenset({"unauthenticated", "access_denied", "quota_exceeded"})
+
 _OPEN = codec.encode_request(OpenSession())
 _CLOSE = codec.encode_request(CloseSession())
 _KEEP = codec.encode_request(KeepSession())
@@ -123,7 +126,7 @@ class WriteCall(Call):
             self._dispatcher.again(self)
         elif code == "stale_sequence":
             self.fail(OutcomeUnknown(self._message("the store has forgotten the answer")))
-        elif code == "unauthenticated" and self.in_doubt:
+        elif code in _REFUSED_BEFORE_THE_LOG and self.in_doubt:
             self.refuse(error_for(code, message))
         else:
             super().refused(code, message, operation)

@@ -81,8 +81,7 @@ class Chores:
             now_ms = self._log_clock.now_ms()
             if self._machine().stamp_due(now_ms):
                 self._begin("writing down log time", _EXPIRE_LEASES)  # it ends only leases that are due
-            if self._machine().expiry_due(now_ms):
-                self._begin("expiring sessions", _EXPIRE_SESSIONS)
+            self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)
             if revision is not None:
                 self._begin("compacting history", Raw(codec.encode_request(model.Compact(revision))))
@@ -104,6 +103,10 @@ class Chores:
         """End leases whose time has passed. If more are due than one entry can end, the next follows at once."""
         if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
             self._begin("expiring leases", _EXPIRE_LEASES, self._expire_leases)
+
+    def _expire_sessions(self) -> None:
+        if self._raft.accepting and self._machine().expiry_due(self._log_clock.now_ms()):
+            self._begin("expiring sessions", _EXPIRE_SESSIONS, self._expire_sessions)
 
     def _begin(self, chore: str, request: Raw, again: Callable[[], None] | None = None) -> None:
         if chore in self._under_way:

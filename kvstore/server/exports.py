@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from kvstore import codec, model
 from kvstore.errors import Unavailable
+from kvstore.shares import ADMINS, Usage
 from kvstore.state.export import Export
 from kvstore.state.machine import Machine
 from kvstore.system.countdown import Countdown
@@ -29,6 +30,7 @@ PAGE_RECORDS = 1_000
 class _UnderWay(Struct):
     export: Export
     used_at: float
+    caller: int
     page: int = -1  # the number of the last page; `answer` is its encoded result
     answer: bytes = b""
 
@@ -40,18 +42,21 @@ class Exports:
         self._under_way: dict[int, _UnderWay] = {}
         self._countdown = Countdown(env.scheduler.call_later)
 
-    def read(self, request: model.Export) -> bytes:
+    def read(self, request: model.Export, caller: int = ADMINS) -> bytes:
         """Return the encoded result of a request. Raises `Unavailable(overloaded)`, or OSError if the disk fails."""
         name, now = request.export, self._env.clock.monotonic()
         if not name:
             ended = [name for name, found in self._under_way.items() if not found.export.is_open]
-            if len(self._under_way) - len(ended) >= EXPORTS_MAX:
-                raise Unavailable(f"{EXPORTS_MAX} backups are being read from this node; try again", code="overloaded")
+            usage = Usage()
+            for one in self._under_way.values():
+                usage.add(one.caller, int(one.export.is_open))
+            if not usage.allows(EXPORTS_MAX, caller):
+                raise Unavailable(f"{usage.total} backups are being read from this node; try again", code="overloaded")
             for old in ended[:-EXPORTS_MAX]:
                 del self._under_way[old]
             # The name is random, so a client cannot continue an export from before a restart by accident.
             name = self._env.chance.getrandbits(62) + 1
-            self._under_way[name] = _UnderWay(self._machine().begin_export(), now)
+            self._under_way[name] = _UnderWay(self._machine().begin_export(), now, caller)
             if not self._countdown.runs:
                 self._countdown.start(IDLE_S / 2, self._look)
         found = self._under_way.get(name)

@@ -32,3 +32,8 @@ def refusal(request_id: int, error: KvError) -> codec.Answer:
     """Return the answer to a request that is wrong in itself. It is a result, not a `Failure`."""
     result = model.ErrorResult(error.code, error.message, error.operation)
     return codec.Answer(request_id, Raw(codec.encode_result(result)))
+
+
+def share_used(pool: str) -> Unavailable:
+    """Return the error for a client that may take no more of a pool (`kvstore/shares.py`)."""
+    return Unavailable(f"this access key has used its share of {pool}; try again in a moment", code="overloaded")

@@ -11,6 +11,8 @@ Rules
   `UNREAD_BYTES_MAX` unread, or reads nothing for `STUCK_S`.
 - The number of connections is bounded, so that some descriptors are left for the log and the peers. At the limit, the
   oldest connection without a `Hello` is closed for a new one. If all have sent it, the new one is refused.
+- Each access key has a share of the connections, and of the memory for their buffers (`kvstore/shares.py`). A
+  connection is refused if its key has too many. It is closed if its buffers grow beyond the share.
 - With a rate limit, requests beyond the rate are read and wait here (`Throttle`). So signs of life can overtake them,
   and the client always hears something. A request that has waited too long is refused (`overloaded`).
 - There is no task and no future for each request.
@@ -30,9 +32,10 @@ from msgspec import Struct
 
 from kvstore import codec
 from kvstore.errors import KvError, Refused, Unavailable, error_for
-from kvstore.server.failures import shutting_down
+from kvstore.server.failures import share_used, shutting_down
 from kvstore.server.ports import ClientConnection, Reply
 from kvstore.server.throttle import HOLD_S, Throttle, is_sign_of_life
+from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY
 from kvstore.system.certificates import client_name
 from kvstore.system.countdown import Countdown
@@ -48,6 +51,8 @@ IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
 # With this many unread bytes, a connection is congested, and its reads wait.
 CONGESTED_BYTES = 1024 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
+# The buffers of all clients without an admin key. One key can keep some hundred connections fully busy.
+BUFFERS_BYTES_MAX = 1024 * 1024 * 1024
 STUCK_S = 30.0
 HELLO_S = 10.0
 # A name, a secret and the id of a cluster need far less. With the limit of other frames, strangers could make the node
@@ -76,6 +81,8 @@ class Handler(Protocol):
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None: ...
 
     def gone(self, connection: ClientConnection) -> None: ...
+
+    def caller(self, connection: ClientConnection) -> int: ...
 
 
 class NativeStats(Struct, frozen=True):
@@ -112,6 +119,8 @@ class NativeDoor:
         self._listener: Listener | None = None
         self._connections: dict[_Connection, None] = {}  # oldest first
         self._strangers: dict[_Connection, None] = {}  # connections that have not sent a Hello, oldest first
+        self._places = Usage()  # the connections that have sent it
+        self.buffers = Usage()
         self._sweeping = Countdown(env.scheduler.call_later)
         self._pressed = False
         self._closing = False
@@ -216,14 +225,24 @@ class NativeDoor:
         self.accepted += 1
         return None
 
-    def greeted(self, connection: _Connection) -> None:
-        self._strangers.pop(connection, None)
+    def greeted(self, connection: _Connection) -> bool:
+        """Give a connection a place in the share of its access key. Returns False if there is none."""
+        caller = self._handler.caller(connection)
+        if connection not in self._strangers or not self._places.allows(self._most, caller):
+            self.refused_full += connection in self._strangers
+            return False
+        del self._strangers[connection]
+        self._places.add(caller)
+        connection.caller = caller
+        return True
 
     def lost(self, connection: _Connection) -> None:
         """Remove a connection that is gone or about to be. May be called twice."""
         self._strangers.pop(connection, None)
         if connection in self._connections:
             del self._connections[connection]
+            if connection.caller is not None:
+                self._places.add(connection.caller, -1)
             self._handler.gone(connection)
         self._check_empty()
 
@@ -265,6 +284,7 @@ class _Connection(asyncio.Protocol):
         "_flush_due",
         "_greeted",
         "_has_said_hello",
+        "_held_bytes",
         "_in_flight",
         "_in_flight_bytes",
         "_out",
@@ -281,6 +301,7 @@ class _Connection(asyncio.Protocol):
         "_turn",
         "_unread_bytes",
         "actor",
+        "caller",
         "certified_name",
         "is_plain",
     )
@@ -309,6 +330,8 @@ class _Connection(asyncio.Protocol):
         self._throttle = Throttle(door.rate, self._progress_at) if door.rate else None
         self._turn: Timer | None = None  # set while requests wait for their turn
         self.actor = NOBODY
+        self.caller: int | None = None  # whose share it uses, once it has a place
+        self._held_bytes = 0
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
@@ -330,6 +353,7 @@ class _Connection(asyncio.Protocol):
             self._turn.cancel()
         self._out.clear()
         self._postponed.clear()
+        self._count_buffers()
         self._door.lost(self)
 
     def data_received(self, data: bytes) -> None:
@@ -337,6 +361,7 @@ class _Connection(asyncio.Protocol):
             return
         if self._throttle is not None:
             self._line_up(self._throttle, data)
+            self._count_buffers()
             return
         try:
             for body in self._reader.feed(data):
@@ -345,6 +370,7 @@ class _Connection(asyncio.Protocol):
         except Refused as error:
             self._refuse(error)
             return
+        self._count_buffers()
         if self._in_flight >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
             self.update_reading()
 
@@ -426,9 +452,11 @@ class _Connection(asyncio.Protocol):
             else:  # this node is starting or stopping, and the client has sent nothing wrong
                 self._fail(error.code, error.message)
             return
+        if not self._door.greeted(self):
+            self._fail("overloaded", share_used("the connections of this node").message)
+            return
         self._greeted = True
         self._reader.frame_bytes_max = codec.FRAME_BYTES_MAX
-        self._door.greeted(self)
         self._send(answer)
         self.update_reading()
 
@@ -487,6 +515,7 @@ class _Connection(asyncio.Protocol):
             if unread > UNREAD_BYTES_MAX:
                 self._close_slow(f"left {unread} bytes unread; the limit is {UNREAD_BYTES_MAX}")
                 return
+            self._count_buffers()
         if self._closing:
             transport.close()
             return
@@ -584,7 +613,25 @@ class _Connection(asyncio.Protocol):
             self._reading = False
             transport.pause_reading()
 
+    def _count_buffers(self) -> None:
+        """Note how much memory the connection holds. Close it if that has grown beyond the share of its access key."""
+        if self.caller is None or self.caller == ADMINS:
+            return
+        held = 0
+        if self._transport is not None:
+            held = self._reader.held_bytes + self._transport.get_write_buffer_size()
+            held += self._in_flight_bytes + _SMALL_BYTES * self._in_flight
+            held += 0 if self._throttle is None else self._throttle.held_bytes
+        more, self._held_bytes = held - self._held_bytes, held
+        buffers = self._door.buffers
+        if more > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, more):
+            self._door.closed_for_slowness(self._peer, "its access key has used its share of the memory for buffers")
+            self._closing = True
+            self._door.call_soon(self.abort)
+        buffers.add(self.caller, more)
+
     def check_deadlines(self, now: float) -> None:
+        self._count_buffers()
         transport = self._transport
         if transport is None:
             return

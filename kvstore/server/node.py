@@ -4,8 +4,9 @@
 `reply` exactly once with the answer, at once or later on the loop:
 
 - the first frame of a connection goes to `Admission`, which finds out who the client is;
-- writes are checked here, and go to the batcher. A follower answers `not_leader` with the leader's address. If a client
-  cannot reach that address, it asks the follower to pass the request on (`relay.py`);
+- writes are checked here, and go to the batcher: without an admin key, through `Screening`. A follower answers
+  `not_leader` with the leader's address. If a client cannot reach that address, it asks the follower to pass the
+  request on (`relay.py`);
 - reads are checked here, and go to `Reads`;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
 - status, membership and hand-over of leadership go to consensus.
@@ -56,7 +57,9 @@ from kvstore.server.quota import QUOTA, Quota
 from kvstore.server.reads import Reads, Waiting
 from kvstore.server.recovery import Recovery
 from kvstore.server.relay import Relay
+from kvstore.server.screening import Screening
 from kvstore.server.watch import WatchHub
+from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY, Access
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
@@ -130,6 +133,7 @@ class ServerNode:
         self._raft: RaftNode
         self._log_clock: LogClock
         self._batcher: Batcher
+        self._screening: Screening
         self._reads: Reads
         self._watches: WatchHub
         self._relay: Relay
@@ -309,6 +313,10 @@ class ServerNode:
         else:
             self._administer(frame, reply, NOBODY if connection is None else connection.actor)
 
+    def caller(self, connection: ClientConnection | None) -> int:
+        """Return whose share of the pools a connection uses (`kvstore/shares.py`)."""
+        return self._access.caller(NOBODY if connection is None else connection.actor)
+
     def gone(self, connection: ClientConnection) -> None:
         """Forget the watches of a connection that was closed."""
         if self._running:
@@ -373,8 +381,6 @@ class ServerNode:
             limits.check_mutation(mutation, len(frame.request))
             if isinstance(mutation, (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion)):
                 raise Refused("only the leader itself may propose this")
-            if type(mutation) is model.OpenSession:
-                self.machine.check_session(actor)
             if self._quota.exceeded:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
@@ -382,12 +388,16 @@ class ServerNode:
             if self._batcher.entry_version < versions.NEWEST_NEED:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
-            reply(refusal(frame.id, error))
+            kept = self.machine.kept_answer(frame, actor)  # an earlier attempt may have come before the store was full
+            reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
             return
         except Unavailable as error:
             reply(self._failure(frame.id, error))
             return
-        self._batcher.submit(frame, reply, actor)
+        if self._access.caller(actor) == ADMINS:
+            self._batcher.submit(frame, reply, actor)
+        else:
+            self._screening.submit(frame, mutation, reply, actor)
 
     def _read(self, frame: codec.Read, reply: Reply, connection: ClientConnection | None) -> None:
         try:
@@ -398,7 +408,7 @@ class ServerNode:
         except Refused as error:
             reply(refusal(frame.id, error))
             return
-        read = Waiting(frame.id, request, reply, connection)
+        read = Waiting(frame.id, request, reply, connection, self.caller(connection))
         if frame.level == codec.ReadLevel.LOCAL:
             self._reads.local(read, frame.min_revision)
         else:
@@ -610,6 +620,7 @@ class ServerNode:
         env, raft = self._env, self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
         self._batcher = Batcher(env, raft, self._log_clock, self._failure, self._pressed)
+        self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(env, raft, lambda: self.machine, self._failure, self._log_clock.now_ms)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
         self._relay = Relay(env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure)

@@ -6,9 +6,21 @@ from collections.abc import Callable
 from typing import Protocol
 
 from kvstore import codec
+from kvstore.shares import Caller, Usage
 
 Reply = Callable[[codec.ServerFrame], None]
 """Takes the only answer to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
+
+
+def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
+    """Take `amount` of a pool, and return a `Reply` that gives it back."""
+    usage.add(caller, amount)
+
+    def give_back(answer: codec.ServerFrame) -> None:
+        usage.add(caller, -amount)
+        reply(answer)
+
+    return give_back
 
 
 class ClientConnection(Protocol):

@@ -12,12 +12,12 @@ every linearizable read that begins later.
 Reads that are ready together are served together, so that their records can be read from the disk at once. After
 `SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, the loop does other work. So many reads cannot delay a
 heartbeat. If a client reads its answers slowly, its next read waits until the connection has room. The number of
-waiting reads is bounded; further ones are refused (`overloaded`).
+waiting reads is bounded, and each access key has a share of it; further ones are refused (`overloaded`). The keys take
+turns, so that the many reads of one do not hold up the others.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -30,8 +30,9 @@ from kvstore import codec, model
 from kvstore.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.exports import Exports
-from kvstore.server.failures import shutting_down
+from kvstore.server.failures import share_used, shutting_down
 from kvstore.server.ports import ClientConnection, Reply
+from kvstore.shares import ADMINS, FairQueue, Usage
 from kvstore.state.access import NOBODY
 from kvstore.state.machine import Machine
 from kvstore.system.countdown import Countdown
@@ -58,6 +59,7 @@ class Waiting(NamedTuple):
     request: model.Read
     reply: Reply
     connection: ClientConnection | None
+    caller: int = ADMINS
 
 
 class _Behind(NamedTuple):
@@ -88,7 +90,8 @@ class Reads:
         self._rounds = 0
         self._under_way = 0
         self._round_due = False
-        self._ready: deque[Waiting] = deque()
+        self._ready: FairQueue[Waiting] = FairQueue()
+        self._usage = Usage()
         self._serve_due = False
         self._behind: list[_Behind] = []
         self._behind_lowest = 0  # the lowest revision that a read in `_behind` waits for
@@ -162,6 +165,8 @@ class Reads:
             if error is None:
                 self._enqueue(reads)
             else:
+                for read in reads:
+                    self._usage.add(read.caller, -1)
                 self._refuse(reads, error)
 
         self._raft.read_index(passed)
@@ -184,6 +189,7 @@ class Reads:
             self._prefetch(count)
         for _ in range(count):
             read = ready.popleft()
+            self._usage.add(read.caller, -1)
             if read.connection is not None and read.connection.congested:
                 read.connection.postpone(partial(self._answer_late, read))
                 continue
@@ -228,7 +234,7 @@ class Reads:
             elif type(request) is model.DescribeLease:
                 result = self._machine().read(request, self._log_time_ms())
             elif type(request) is model.Export:
-                result = self._exports.read(request)
+                result = self._exports.read(request, read.caller)
             else:
                 result = self._machine().read(request)
         except Unavailable as error:
@@ -243,9 +249,12 @@ class Reads:
     # --- refusing -----------------------------------------------------------------------------------------------------
 
     def _full(self, read: Waiting) -> bool:
-        if self.waiting < WAITING_MAX:
+        """Count a new read and return False, or refuse it and return True."""
+        if self._usage.allows(WAITING_MAX, read.caller):
+            self._usage.add(read.caller)
             return False
-        self._refuse([read], Unavailable(f"{WAITING_MAX} reads wait already; try again", code="overloaded"))
+        all_used = Unavailable(f"{WAITING_MAX} reads wait already; try again", code="overloaded")
+        self._refuse([read], all_used if read.caller == ADMINS else share_used("waiting reads"))
         return True
 
     def _refuse(self, reads: list[Waiting], error: KvError) -> None:
@@ -259,6 +268,7 @@ class Reads:
             self._behind = [entry for entry in self._behind if entry.deadline > now]
             held = self._machine().revision
             for entry in late:
+                self._usage.add(entry.read.caller, -1)
                 message = f"this replica holds revision {held}, the read asks for {entry.min_revision}; use another"
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._behind:

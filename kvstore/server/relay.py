@@ -7,8 +7,8 @@ watches need no relay, because every node serves them.
 
 Rules
 - All clients of a node share one stream to each other node. It opens with the first request, and closes after
-  `IDLE_LOOKS` without one. Unanswered requests are bounded in number and in bytes. Further ones are refused
-  (`overloaded`).
+  `IDLE_LOOKS` without one. Unanswered requests are bounded in number and in bytes, and each access key has a share.
+  Further ones are refused (`overloaded`).
 - If the stream never opened, its requests took no effect. If it broke, nobody knows (`outcome_unknown`). The client
   then sends a write again under the same number, so it takes effect once.
 - If another node leads now, the old leader has `STALE_LOOKS` to answer. It may be dead.
@@ -29,10 +29,12 @@ from msgspec import Struct
 
 from kvstore import codec
 from kvstore.errors import KvError, OutcomeUnknown, Refused, Unavailable
+from kvstore.model import RESULT_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
-from kvstore.server.failures import not_leading, shutting_down
-from kvstore.server.ports import ClientConnection, Reply
+from kvstore.server.failures import not_leading, share_used, shutting_down
+from kvstore.server.ports import ClientConnection, Reply, holding
+from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY, NODE, Access
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
@@ -94,6 +96,7 @@ class Relay:
         self._access = access
         self._handle = handle
         self._upstreams: dict[str, _Upstream] = {}
+        self._usage = Usage()  # in bytes, of clients without an admin key
         self._unreachable: dict[str, float] = {}  # until when a node is not tried again
         self._looking = Countdown(env.scheduler.call_later)
         raft.transport.accept_streams(Purpose.RELAY, lambda _peer: _Downstream(self))
@@ -132,13 +135,18 @@ class Relay:
         elif not self._may_reach(peer):
             reply(self.failure(frame.id, Unavailable(f"{self._name} cannot pass requests on to {peer} now")))
         else:
+            actor = NOBODY if connection is None else connection.actor
+            if (caller := self._access().caller(actor)) != ADMINS:
+                if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, _weight_bytes(frame)):
+                    reply(self.failure(frame.id, share_used("requests that are passed on")))
+                    return
+                reply = holding(self._usage, caller, _weight_bytes(frame), reply)
             upstream = self._upstreams.get(peer)
             if upstream is None:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
                 raft.transport.open_stream(peer, Purpose.RELAY, upstream)
             if not self._looking.runs:
                 self._looking.start(LOOK_S, self._look)
-            actor = NOBODY if connection is None else connection.actor
             upstream.ask(frame, actor, self._access().hash_of(actor), reply, is_for_leader=not relayed.to)
 
     def ended(self, upstream: _Upstream, was_open: bool) -> None:
@@ -176,6 +184,14 @@ class Relay:
             return True
         known = self._access().hash_of(request.actor)
         return bool(known) and hmac.compare_digest(known, request.secret)
+
+
+def _weight_bytes(frame: codec.RelayableFrame) -> int:
+    """Return how much of the stream a request takes. A read is rare here, and counts as the largest answer."""
+    if isinstance(frame, codec.Read):
+        return max(len(frame.request), RESULT_BYTES_MAX)
+    size_bytes = len(frame.request) if isinstance(frame, codec.Write) else len(_encoder.encode(frame))
+    return max(size_bytes, UNANSWERED_BYTES_MAX // UNANSWERED_MAX)
 
 
 class _Client:

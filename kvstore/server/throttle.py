@@ -68,7 +68,7 @@ class Throttle:
     """The requests of one connection that wait for their turn. All times are in seconds of one clock. Every method
     costs O(1), except for `leave`."""
 
-    __slots__ = ("_for_all", "_for_signs", "_held_bytes", "_others", "_signs")
+    __slots__ = ("_for_all", "_for_signs", "_others", "_signs", "held_bytes")
 
     def __init__(self, rate: int, now: float) -> None:
         """`rate` is in requests a second, and at least 1."""
@@ -76,7 +76,7 @@ class Throttle:
         self._for_signs = _Bucket(SIGNS_PER_S, now)
         self._signs: deque[_Held] = deque()
         self._others: deque[_Held] = deque()
-        self._held_bytes = 0
+        self.held_bytes = 0
 
     @property
     def waiting(self) -> bool:
@@ -84,12 +84,12 @@ class Throttle:
 
     @property
     def full(self) -> bool:
-        return self._held_bytes >= HELD_BYTES_MAX
+        return self.held_bytes >= HELD_BYTES_MAX
 
     def add(self, body: bytes, is_sign: bool, now: float) -> None:
         """Put a request into the line. Its turn may be now."""
         (self._signs if is_sign else self._others).append(_Held(body, now))
-        self._held_bytes += len(body) + _HELD_OVERHEAD_BYTES
+        self.held_bytes += len(body) + _HELD_OVERHEAD_BYTES
 
     def next(self, now: float) -> bytes | None:
         """Return the request whose turn it is, or None. It has paid its token."""
@@ -110,7 +110,7 @@ class Throttle:
         bodies = [held.body for line in (self._signs, self._others) for held in line]
         self._signs.clear()
         self._others.clear()
-        self._held_bytes = 0
+        self.held_bytes = 0
         return bodies
 
     def turn_in_s(self, now: float) -> float:
@@ -120,7 +120,7 @@ class Throttle:
 
     def _leaves(self, line: deque[_Held]) -> bytes:
         body = line.popleft().body
-        self._held_bytes -= len(body) + _HELD_OVERHEAD_BYTES
+        self.held_bytes -= len(body) + _HELD_OVERHEAD_BYTES
         return body
 
 

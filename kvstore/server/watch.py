@@ -40,8 +40,9 @@ from kvstore import codec, limits, model
 from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.admission import ended
-from kvstore.server.failures import refusal, shutting_down
+from kvstore.server.failures import refusal, share_used, shutting_down
 from kvstore.server.ports import ClientConnection, Reply
+from kvstore.shares import ADMINS, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine
 from kvstore.system.countdown import Countdown
@@ -82,9 +83,19 @@ class _State(IntEnum):
 class _Watcher:
     """A connection that has watches."""
 
-    __slots__ = ("admits", "connection", "gathered_bytes", "line", "told_revision", "waits_for_room", "watches")
+    __slots__ = (
+        "admits",
+        "caller",
+        "connection",
+        "gathered_bytes",
+        "line",
+        "told_revision",
+        "waits_for_room",
+        "watches",
+    )
 
-    def __init__(self, connection: ClientConnection) -> None:
+    def __init__(self, connection: ClientConnection, caller: int) -> None:
+        self.caller = caller
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
         self.gathered_bytes = 0  # events for its watches that are not sent yet
@@ -231,8 +242,8 @@ def _discard(watches: dict[bytes, dict[_Watch, None]], key: bytes, watch: _Watch
         del watches[key]
 
 
-# By connection and watch id.
-_Arrivals = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply]]
+# By connection and watch id. The last part is the caller.
+_Arrivals = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, int]]
 
 
 class WatchHub:
@@ -253,6 +264,7 @@ class WatchHub:
         self._index = _Index()
         self._watchers: dict[ClientConnection, _Watcher] = {}
         self._count = 0
+        self._usage = Usage()  # the watches that are open or wait for a barrier
         self._behind: dict[_Watch, None] = {}  # in the order in which history is read for them
         self._catch_up_due = False
         self._arriving: _Arrivals = {}  # these wait for the next barrier
@@ -283,7 +295,7 @@ class WatchHub:
         self._sweeping.stop()
         self._end_all(shutting_down())
         for arrivals in (self._opening, self._arriving):
-            for frame, reply in arrivals.values():
+            for frame, reply, _ in arrivals.values():
                 reply(self._failure(frame.id, shutting_down()))
             arrivals.clear()
 
@@ -298,17 +310,21 @@ class WatchHub:
         except Refused as error:
             reply(refusal(frame.id, error))
             return
+        caller = self._machine().access.caller(connection.actor)
         if self._stopped:
             reply(self._failure(frame.id, shutting_down()))
         elif self._leaderless:
             reply(self._failure(frame.id, _leaderless()))
-        elif self._count + len(self._arriving) + len(self._opening) >= WATCHES_MAX:
+        elif not self._usage.allows(WATCHES_MAX, ADMINS):
             message = f"{WATCHES_MAX} watches are open on this node; use another"
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
+        elif not self._usage.allows(WATCHES_MAX, caller):
+            reply(self._failure(frame.id, share_used("the watches of this node")))
         elif 0 < frame.from_revision <= self._revision + 1:
             self._open_now(frame, reply, connection)
         else:
-            self._arriving[connection, frame.id] = frame, reply
+            self._arriving[connection, frame.id] = frame, reply, caller
+            self._usage.add(caller)
             self._barrier()
 
     def credit(self, frame: codec.WatchCredit, connection: ClientConnection) -> None:
@@ -324,7 +340,8 @@ class WatchHub:
             return
         for arrivals in (self._arriving, self._opening):
             if (connection, frame.id) in arrivals:
-                arriving, reply = arrivals.pop((connection, frame.id))
+                arriving, reply, caller = arrivals.pop((connection, frame.id))
+                self._usage.add(caller, -1)
                 reply(codec.Failure(arriving.id, "closed", "cancelled before it was open"))
 
     def gone(self, connection: ClientConnection) -> None:
@@ -335,7 +352,7 @@ class WatchHub:
                 self._remove(watch)
         for arrivals in (self._arriving, self._opening):
             for key in [key for key in arrivals if key[0] is connection]:
-                del arrivals[key]
+                self._usage.add(arrivals.pop(key)[2], -1)
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
@@ -368,7 +385,8 @@ class WatchHub:
         def passed(error: KvError | None) -> None:
             self._barrier_under_way = False
             opening, self._opening = self._opening, {}
-            for (connection, watch_id), (frame, reply) in opening.items():
+            for (connection, watch_id), (frame, reply, caller) in opening.items():
+                self._usage.add(caller, -1)
                 if error is not None:
                     reply(self._failure(watch_id, error))
                 else:
@@ -397,11 +415,12 @@ class WatchHub:
             return
         watcher = self._watchers.get(connection)
         if watcher is None:
-            watcher = self._watchers[connection] = _Watcher(connection)
+            watcher = self._watchers[connection] = _Watcher(connection, self._machine().access.caller(connection.actor))
         watch = _Watch(frame, watcher, first, next(self._serials))
         watcher.watches[watch.id] = watch
         watcher.told_revision = -1  # the next sweep tells its position, even if nothing happens on its keys
         self._count += 1
+        self._usage.add(watcher.caller)
         self._index.add(watch)
         reply(codec.Watching(frame.id, first))
         if first > self._revision:
@@ -422,6 +441,7 @@ class WatchHub:
         if not watcher.watches:
             del self._watchers[watcher.connection]
         self._count -= 1
+        self._usage.add(watcher.caller, -1)
         self._index.remove(watch)
         self._behind.pop(watch, None)
         watcher.line.pop(watch, None)

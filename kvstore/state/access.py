@@ -27,6 +27,7 @@ from kvstore import model
 from kvstore.errors import Refused
 from kvstore.model import ANYBODY, AccessKey, AccessList, AccessSecret, AddSecret, EndSecret, RemoveAccess, SetAccess
 from kvstore.secret import hash_of
+from kvstore.shares import ADMINS
 from kvstore.state import layout
 from kvstore.state.layout import ACCESS, FORMAT, M_ACCESS, AccessRecord, check_format, family_end
 from kvstore.state.rights import EVERYTHING, Rights
@@ -76,6 +77,15 @@ class Access:
     def rights(self, actor: int) -> Rights | None:
         """Return the rights of an actor, or None if it is unknown: its secret or key has ended."""
         return self._rights.get(actor, self._without)
+
+    def caller(self, actor: int) -> int:
+        """Return whose share of a pool an actor uses (`kvstore/shares.py`). All secrets of a key use the same."""
+        rights = self._rights.get(actor, self._without)
+        return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
+
+    def is_removed(self, number: int) -> bool:
+        """Return whether the key with this number is gone. Number 0 never is: the key `anybody` may come again."""
+        return number != NOBODY and self.rights(number) is None
 
     def prove(self, name: str, secret: str) -> int | None:
         """Return the number of this secret, or None if it does not prove the access key `name`."""

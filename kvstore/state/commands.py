@@ -9,6 +9,7 @@ Access keys allow or deny a block by the keys that its commands name.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from msgspec import Struct
 
@@ -36,7 +37,7 @@ _DAMAGED = answers.REFUSED + (
     b"ERR the records of a key are damaged, and nothing was changed: a program has written them without Redis "
     b"commands. Delete them with `kvstore del`"
 )
-_NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
+NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
 class Moment(Struct, frozen=True):
@@ -65,6 +66,15 @@ def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Momen
         return _run_blocks(view, request, rights, moment)
     finally:
         view.budget = usual
+
+
+def is_forbidden(request: RunCommands, rights: Rights) -> bool:
+    """Return whether the client surely may run none of the blocks. To be cheap, this looks only at their first keys."""
+    for block in request.blocks if rights.uses_redis else ():
+        records = islice(touched(request.root, block.database, block.commands[:4], has_guards=True), 4)
+        if all(rights.writes.hold(one.start, one.end) or not one.is_written for one in records):
+            return False
+    return bool(request.blocks)
 
 
 def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
@@ -138,10 +148,10 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int) -> None
     for record in touched(root, block.database, commands, has_guards=has_guards):
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
-            raise RequestRefused(_NO_PERMISSION)
+            raise RequestRefused(NO_PERMISSION)
     for watched in block.watched:
         if not rights.reads.hold(root + b"%d/%b" % (watched.database, watched.key), None):
-            raise RequestRefused(_NO_PERMISSION)
+            raise RequestRefused(NO_PERMISSION)
 
 
 def _are_unchanged(

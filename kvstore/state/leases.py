@@ -16,17 +16,22 @@ neither shortens nor renews it. While a whole cluster is down, log time stands s
   taken them.
 
 There are at most `LEASES_MAX` leases. Each has at most `model.LEASE_KEYS_MAX` records and `model.LEASE_BYTES_MAX`
-bytes, because one entry has to delete them all.
+bytes, because one entry has to delete them all. Each access key has a share of the leases (`kvstore/shares.py`).
+
+If a key is removed, each of its leases ends as soon as it has no records. The others keep their time, because the
+removal of a key must not delete data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from heapq import nsmallest
 
 from msgspec import Struct
 
 from kvstore import model
 from kvstore.errors import Refused
+from kvstore.shares import Usage
 from kvstore.state import layout
 from kvstore.state.deadlines import Deadlines
 from kvstore.state.layout import (
@@ -71,10 +76,12 @@ class Lease(Struct, gc=False):
 class Leases:
     """All leases after the last applied entry."""
 
-    __slots__ = ("_deadlines", "by_id")
+    __slots__ = ("_deadlines", "_empty", "by_id", "usage")
 
     def __init__(self) -> None:
         self.by_id: dict[int, Lease] = {}
+        self.usage = Usage()  # by owner
+        self._empty: dict[int, set[int]] = {}  # by owner: its leases without records
         self._deadlines = Deadlines(self._deadline_of)
 
     @classmethod
@@ -87,6 +94,8 @@ class Leases:
             leases.by_id[lease_id] = Lease(lease_id, record.ttl_ms, record.deadline_ms, {}, owner=record.owner)
         for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)):
             leases.by_id[int.from_bytes(key[1:9], "big")].keys[key[9:]] = None
+        for lease in leases.by_id.values():
+            leases._count(lease, 1)
         known = [(lease.deadline_ms, lease.id) for lease in leases.by_id.values()]
         leases._deadlines = Deadlines(leases._deadline_of, known)
         return leases
@@ -94,6 +103,21 @@ class Leases:
     def expiry_due(self, log_time_ms: int) -> bool:
         """Return True if a lease's time has passed."""
         return self._deadlines.due(log_time_ms) is not None
+
+    def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
+        """Return leases without records whose access key was removed, in order, and at most `EXPIRED_PER_ENTRY_MAX`."""
+        owner = min(filter(is_removed, self._empty), default=None)
+        return [] if owner is None else nsmallest(EXPIRED_PER_ENTRY_MAX, self._empty[owner])
+
+    def _count(self, lease: Lease, more: int) -> None:
+        """Note that a lease has come (1) or gone (-1)."""
+        self.usage.add(lease.owner, more)
+        if lease.keys or not lease.owner:
+            return
+        empty = self._empty.setdefault(lease.owner, set())
+        (empty.add if more > 0 else empty.remove)(lease.id)
+        if not empty:
+            del self._empty[lease.owner]
 
     def _deadline_of(self, lease_id: int) -> int | None:
         lease = self.by_id.get(lease_id)
@@ -153,6 +177,8 @@ class Leases:
     def committed(self, changes: LeaseChanges) -> None:
         """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""
         for lease_id, lease in changes.changed.items():
+            if lease_id in self.by_id:
+                self._count(self.by_id[lease_id], -1)
             if lease is None:
                 self.by_id.pop(lease_id, None)  # if this entry also granted it, it is not there
             else:
@@ -164,6 +190,7 @@ class Leases:
                         lease.keys[key] = None
                     else:
                         lease.keys.pop(key, None)  # if this entry also put the record there, it is not there
+                self._count(lease, 1)
 
 
 class LeaseChanges:
@@ -173,7 +200,7 @@ class LeaseChanges:
     costs the same however many records the lease has.
     """
 
-    __slots__ = ("_base", "_more_keys", "attached", "changed", "count", "granted", "rights")
+    __slots__ = ("_base", "_more_keys", "_usage", "attached", "changed", "count", "granted", "rights")
 
     def __init__(self, base: Leases) -> None:
         self._base = base
@@ -182,6 +209,7 @@ class LeaseChanges:
         self.attached: dict[int, dict[bytes, bool]] = {}  # by lease: the keys that came (True) or left (False)
         self._more_keys: dict[int, int] = {}  # by lease: how many more records it has than `keys`
         self.count = len(base.by_id)
+        self._usage = base.usage  # it is copied before its first change
         self.rights = EVERYTHING
         """The rights of the client whose request is being executed."""
 
@@ -234,15 +262,24 @@ class LeaseChanges:
                 code="lease_full",
             )
 
-    def grant(self, lease_id: int, ttl_ms: int, now_ms: int) -> None:
-        """Add a lease. Raises `Refused`: `lease_exists`, `too_many_leases`."""
+    def grant(self, lease_id: int, ttl_ms: int, now_ms: int, has_share: bool) -> None:
+        """Add a lease. With `has_share`, the client may use only its share. Raises `Refused`: `lease_exists`,
+        `too_many_leases`."""
         if self.find(lease_id) is not None:
             raise Refused(f"there is a lease {lease_id} already", code="lease_exists")
         if self.count >= LEASES_MAX:
             raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
+        if has_share and not self._usage.allows(LEASES_MAX, self.rights.number):
+            raise Refused(f"{self.rights.name} has its share of all leases; end some first", code="too_many_leases")
         self.changed[lease_id] = Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number)
         self.granted.add(lease_id)
-        self.count += 1
+        self._count(self.rights.number, 1)
+
+    def _count(self, owner: int, more: int) -> None:
+        if self._usage is self._base.usage:
+            self._usage = self._usage.copy()
+        self._usage.add(owner, more)
+        self.count += more
 
     def keep(self, lease_id: int, now_ms: int) -> Lease:
         """Renew a lease and return it. Raises `Refused(lease_not_found)`."""
@@ -255,8 +292,8 @@ class LeaseChanges:
         """Remove a lease. Its records must be deleted before."""
         left = len(self.need(lease_id).keys) + self._more_keys.pop(lease_id, 0)
         assert not left
+        self._count(self.need(lease_id).owner, -1)
         self.changed[lease_id] = None
-        self.count -= 1
 
     def written(self, key: bytes, record: bytes | None, before: bytes | None) -> None:
         """Note that a record was written or deleted. It may have changed its lease or its size."""

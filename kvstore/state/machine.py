@@ -55,7 +55,7 @@ from kvstore.model import (
 )
 from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
-from kvstore.state.commands import Moment, run_reads, run_writes
+from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.state.entries import decode_entry, newer_entry
 from kvstore.state.export import Export
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place
@@ -64,7 +64,7 @@ from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTR
 from kvstore.state.mvcc import Overlay, Records, Retention
 from kvstore.state.prefetch import named_keys
 from kvstore.state.rights import Rights, could_forge
-from kvstore.state.sessions import POSITION_BITS, TTL_MS, Session, Sessions, expired_answer
+from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
 from kvstore.state.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import SENT_BACK
 
@@ -96,6 +96,7 @@ UNAUTHENTICATED = txn.refused(
 _ONLY_BY_COMMANDS = txn.refused(
     Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
 )
+_FORBIDDEN = txn.refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
 _RETENTION = Retention()
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 _OPERATIONS = frozenset({Put, Delete, Range, model.Add, Txn})
@@ -249,6 +250,7 @@ class Machine:
         view.prefetch(named_keys([item.request for item in entry.items]))
         # A leader that did not know the access keys yet has left out who sent each request.
         names_actors = entry.version >= versions.WITH_ACCESS or self._access.is_open
+        has_shares = entry.version >= versions.WITH_SHARES
         rights: Rights | None = None
         actor, access = -1, self._access  # of the request before
         results: list[bytes] = []
@@ -272,7 +274,7 @@ class Machine:
             view.leases.rights = rights
             session: Session | None = None
             if item.session and kind not in _SESSION_REQUESTS:
-                admitted = admit(item, rights.number)
+                admitted = admit(item, rights.number, has_shares and not rights.is_admin)
                 if isinstance(admitted, bytes):
                     size_bytes += len(admitted)
                     answered(admitted)
@@ -363,12 +365,12 @@ class Machine:
                 return expired_answer
             return codec.encode_result(SessionResult(item.session, TTL_MS))
         if isinstance(request, OpenSession):
-            opened = sessions.open(at, owner)
-            if opened is None:
-                return txn.refused(Refused("too many sessions are open; try later", code="too_many_sessions"))
-            return codec.encode_result(SessionResult(opened.id, TTL_MS))
+            if not sessions.has_room(owner, _has_share(view)):
+                return TOO_MANY
+            return codec.encode_result(SessionResult(sessions.open(at, owner).id, TTL_MS))
         if isinstance(request, ExpireSessions):
-            return codec.encode_result(DoneResult(view.revision, sessions.expire()))
+            abandoned = sessions.abandoned(view.access.is_removed) if view.rules >= versions.WITH_SHARES else []
+            return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
         if isinstance(request, Compact):
             return _compact(view, request.revision)
         if isinstance(request, model.RaiseVersion):
@@ -394,7 +396,7 @@ class Machine:
             # A client may have chosen this id, or a lease of a restored backup may have it.
             while not request.lease and view.leases.find(lease_id) is not None:
                 lease_id += 1
-            view.leases.grant(lease_id, request.ttl_ms, now_ms)
+            view.leases.grant(lease_id, request.ttl_ms, now_ms, _has_share(view))
             return LeaseResult(view.revision, lease_id, request.ttl_ms)
         if isinstance(request, KeepLease):
             kept = view.leases.keep(request.lease, now_ms)
@@ -414,6 +416,11 @@ class Machine:
             count += 1
             if count >= EXPIRED_PER_ENTRY_MAX or deleted >= EXPIRED_RECORDS_PER_ENTRY_MAX or view.budget.spent:
                 break
+        if not count and view.rules >= versions.WITH_SHARES:
+            for lease_id in self._leases.abandoned(view.access.is_removed):
+                if lease_id not in view.leases.changed:  # otherwise this entry has ended it, or put a record under it
+                    view.leases.end(lease_id)
+                    count += 1
         return DoneResult(view.revision, count)
 
     # --- reading ----------------------------------------------------------------------------------------------------
@@ -445,18 +452,26 @@ class Machine:
             return None if refused is None else txn.refused(refused)
         return _denied(rights, request)
 
-    def check_session(self, actor: int) -> None:
-        """Raise `Refused(too_many_sessions)` if a client should not open a session now.
-
-        Half of all sessions are only for clients that may write something. The others need none, and could otherwise
-        keep everybody from writing. The leader asks before it takes the request; `apply` does not.
-        """
+    def refusal_of_write(self, request: model.Mutation, actor: int) -> bytes | None:
+        """Return the encoded refusal of a write if its client surely has no right to it now, otherwise None."""
         rights = self._access.rights(actor)
-        if rights is not None and not rights.writes.prefixes and self._sessions.are_half_used:
-            raise Refused(
-                f"{rights.name} may write nothing, and the sessions that are left are for those who may",
-                code="too_many_sessions",
-            )
+        if rights is None:
+            return UNAUTHENTICATED
+        if type(request) is OpenSession:
+            return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY
+        denied = _denied(rights, request)
+        if denied is not None or self._version < versions.WITH_REDIS_GUARDS:
+            return denied
+        if rights.has_some_redis_keys and could_forge(request):
+            return _ONLY_BY_COMMANDS
+        return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
+
+    def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
+        """Return the answer that an earlier attempt of this write has got, or None."""
+        session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
+        if session is None or rights is None or session.owner != rights.number:
+            return None
+        return session.answers.get(write.seq)
 
     def read(self, request: model.Read, log_time_ms: int = 0) -> bytes:
         """Return the encoded result of a read on the applied state. Raises `StorageFailed`.
@@ -494,6 +509,8 @@ class Machine:
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
+        if not rights.uses_redis:  # also for commands without keys: a gateway learns from them who may run scripts
+            return _FORBIDDEN
         self._reads += 1
         committed_ms = self._position.log_time_ms
         moment = Moment(max(log_time_ms, committed_ms), committed_ms, self._reads, writes=False)
@@ -528,7 +545,9 @@ class Machine:
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
         """Return True if an ExpireLeases would end a lease at `log_time_ms`. Cheap enough to ask often."""
-        return self._leases.expiry_due(log_time_ms)
+        return self._leases.expiry_due(log_time_ms) or (
+            self._version >= versions.WITH_SHARES and bool(self._leases.abandoned(self._access.is_removed))
+        )
 
     def stamp_due(self, log_time_ms: int) -> bool:
         """Return True if an entry should write down log time, because the last entry is long ago, and there are leases,
@@ -541,7 +560,9 @@ class Machine:
 
     def expiry_due(self, log_time_ms: int) -> bool:
         """Return True if an ExpireSessions would end a session at `log_time_ms`. Cheap enough to ask often."""
-        return self._sessions.expiry_due(log_time_ms)
+        return self._sessions.expiry_due(log_time_ms) or (
+            self._version >= versions.WITH_SHARES and bool(self._sessions.abandoned(self._access.is_removed))
+        )
 
     def compaction_due(self, log_time_ms: int) -> int | None:
         """Return the revision for an automatic Compact at `log_time_ms`, or None if there is nothing to compact."""
@@ -650,6 +671,11 @@ def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | Non
     except Refused as refusal:
         return txn.refused(refusal)
     return None
+
+
+def _has_share(view: Overlay) -> bool:
+    """Return whether the client whose request is being executed may use only its share of a pool."""
+    return view.rules >= versions.WITH_SHARES and not view.leases.rights.is_admin
 
 
 def _compact(view: Overlay, revision: int) -> bytes:

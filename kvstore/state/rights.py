@@ -91,7 +91,7 @@ class Prefixes:
 class Rights:
     """The rights of one access key. `number` is that of the key, and `name` is how refusals call it."""
 
-    __slots__ = ("has_some_redis_keys", "is_admin", "name", "number", "reads", "writes")
+    __slots__ = ("has_some_redis_keys", "is_admin", "name", "number", "reads", "uses_redis", "writes")
 
     def __init__(self, key: AccessKey) -> None:
         self.number = key.number
@@ -101,6 +101,10 @@ class Rights:
         self.writes = Prefixes((b"",) if key.admin else key.write)
         has_all = self.writes.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
         self.has_some_redis_keys = not has_all and any(map(_is_redis_key, key.write))
+        self.uses_redis = any(
+            prefix.startswith(REDIS_ROOT) or REDIS_ROOT.startswith(prefix)
+            for prefix in (*self.reads.prefixes, *self.writes.prefixes)
+        )
 
     def owns(self, owner: int) -> bool:
         """Return True if the key may use the leases of the key with the number `owner`."""

@@ -12,6 +12,9 @@ Any other request is executed, in whatever order the `seq` arrive. Its answer is
 A session may end when `TTL_MS` of log time have passed since its last request. It ends by an `ExpireSessions` or a
 `CloseSession` in the log, so at the same entry on every replica.
 
+Each access key has a share of the sessions, and of the memory for their answers (`kvstore/shares.py`). The sessions of
+a key that was removed end with the next `ExpireSessions`.
+
 **On the disk.** Sessions live in memory. Each log entry writes one `o` record, which says what its requests did to
 sessions. Each entry may also write a few whole sessions (`s`), beginning with those that changed longest ago. An `o`
 record is deleted when `s` records have all that it says. A start reads the `s` records, then replays the `o` records.
@@ -19,12 +22,13 @@ record is deleted when `s` records have all that it says. A start reads the `s` 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import zip_longest
+from collections.abc import Callable, Iterable
+from itertools import islice, zip_longest
 from typing import Any
 
 from kvstore.codec import BatchItem
 from kvstore.errors import Refused
+from kvstore.shares import ADMINS, Usage
 from kvstore.state import layout
 from kvstore.state.deadlines import Deadlines
 from kvstore.state.layout import (
@@ -45,6 +49,10 @@ SESSIONS_MAX = 100_000
 ANSWERS_MAX = 1024
 # Checked before a request is executed. So its answer, of at most about 1 MiB, may go beyond this.
 ANSWERS_BYTES_MAX = 4 * 1024 * 1024
+# The answers of all sessions, each with the memory that Python needs for it. A busy client has about 1 MiB. Admin keys
+# have no such limit: they would need the next answer to make room.
+ALL_ANSWERS_BYTES_MAX = 512 * 1024 * 1024
+_ANSWER_OVERHEAD_BYTES = 100
 POSITION_BITS = 16
 
 # One ExpireSessions ends at most this many sessions, so that no entry takes long to apply.
@@ -68,6 +76,10 @@ _FULL = refused(
         code="session_full",
     )
 )
+_SHARE_FULL = refused(
+    Refused("the sessions of this access key hold too many answers; acknowledge some first", code="session_full")
+)
+TOO_MANY = refused(Refused("too many sessions are open; try later", code="too_many_sessions"))
 _BAD_SEQUENCE = refused(Refused("a sequence number in a session must be at least 1", code="invalid_request"))
 
 
@@ -83,6 +95,10 @@ class Session:
         self.answers: dict[int, bytes] = {}
         self.size_bytes = 0
         self.unwritten = False
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.size_bytes + _ANSWER_OVERHEAD_BYTES * len(self.answers)
 
     def acknowledge(self, acked_below: int) -> None:
         """Forget every answer below `acked_below`. The cost is that of the forgotten answers."""
@@ -101,6 +117,9 @@ class Sessions:
     """All open sessions. `begin` and `prepare` enclose the requests of one log entry."""
 
     __slots__ = (
+        "_answer_bytes",
+        "_by_owner",
+        "_counts",
         "_deadlines",
         "_ended",
         "_index",
@@ -115,6 +134,8 @@ class Sessions:
 
     def __init__(self) -> None:
         self.by_id: dict[int, Session] = {}
+        self._by_owner: dict[int, dict[int, None]] = {}  # the ids of each owner, in order
+        self._counts, self._answer_bytes = Usage(), Usage()  # by owner
         self.outcomes_from = 1  # after the last `prepare`: the first log index whose `o` a start needs
         self._deadlines = Deadlines(self._deadline_of)
         self._unwritten: dict[int, int] = {}  # session -> log index of its first change that `s` lacks; oldest first
@@ -135,22 +156,24 @@ class Sessions:
         self._outcomes = []
         self._ended = []
 
-    def admit(self, item: BatchItem, owner: int) -> Session | bytes:
+    def admit(self, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
         """Return the session in which to execute a request, or the answer if it must not be executed. `owner` is the
-        access key of the client."""
+        access key of the client. With `has_share`, it may use only its share."""
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
             return _EXPIRED
         self._touch(session, self.now_ms)
         seq, acked_below = item.seq, item.acked_below
         if acked_below > session.acked_below:
-            session.acknowledge(acked_below)
+            self._acknowledge(session, acked_below)
         answer = session.answers.get(seq)
         if answer is None:
             if seq < session.acked_below:
                 answer = _STALE if seq > 0 else _BAD_SEQUENCE
             elif len(session.answers) >= ANSWERS_MAX or session.size_bytes >= ANSWERS_BYTES_MAX:
                 answer = _FULL
+            elif has_share and not self._answer_bytes.allows(ALL_ANSWERS_BYTES_MAX, owner):
+                answer = _SHARE_FULL
             else:
                 return session
         self._outcomes += (item.session, seq, acked_below, None)
@@ -161,20 +184,19 @@ class Sessions:
         seq = item.seq
         session.answers[seq] = answer
         session.size_bytes += len(answer)
+        self._answer_bytes.add(session.owner, len(answer) + _ANSWER_OVERHEAD_BYTES)
         self._outcomes += (session.id, seq, item.acked_below, answer)
 
     def send_back(self, session: Session, item: BatchItem) -> None:
         """Note that an admitted request was not executed. The client may send it again."""
         self._outcomes += (session.id, item.seq, item.acked_below, None)
 
-    @property
-    def are_half_used(self) -> bool:
-        return len(self.by_id) >= SESSIONS_MAX // 2
+    def has_room(self, owner: int, has_share: bool) -> bool:
+        """Return whether this access key may open another session. With `has_share`, it may use only its share."""
+        return self._counts.allows(SESSIONS_MAX, owner if has_share else ADMINS)
 
-    def open(self, position: int, owner: int) -> Session | None:
-        """Return a new session, or None if there are too many."""
-        if len(self.by_id) >= SESSIONS_MAX:
-            return None
+    def open(self, position: int, owner: int) -> Session:
+        """Return a new session. Ask `has_room` first."""
         session_id = self._index << POSITION_BITS | position
         self._opened.append(session_id)
         self._owners.append(owner)
@@ -187,7 +209,7 @@ class Sessions:
             return None
         self._touch(session, self.now_ms)
         if item.acked_below > session.acked_below:
-            session.acknowledge(item.acked_below)
+            self._acknowledge(session, item.acked_below)
         self._outcomes += (session.id, 0, item.acked_below, None)
         return session
 
@@ -199,9 +221,17 @@ class Sessions:
         self._ended.append(session_id)
         return True
 
-    def expire(self) -> int:
-        """End the sessions whose time has passed, at most `EXPIRED_PER_ENTRY_MAX`. Returns how many."""
-        count = 0
+    def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
+        """Return sessions whose access key was removed, in order, and at most `EXPIRED_PER_ENTRY_MAX`."""
+        owners = sorted(filter(is_removed, self._by_owner))
+        return list(islice((one for owner in owners for one in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX))
+
+    def expire(self, abandoned: list[int]) -> int:
+        """End these sessions, and those whose time has passed, at most `EXPIRED_PER_ENTRY_MAX`. Returns how many."""
+        for session_id in abandoned:
+            self._end(session_id)
+        self._ended += abandoned
+        count = len(abandoned)
         while count < EXPIRED_PER_ENTRY_MAX and self.expiry_due(self.now_ms):
             session_id = self._deadlines.take()
             self._end(session_id)
@@ -270,10 +300,14 @@ class Sessions:
             session.acked_below = record.acked_below
             session.answers = dict(record.answers)
             session.size_bytes = sum(map(len, session.answers.values()))
-            sessions.by_id[session_id] = session
+            sessions._enter(session)
             covered[session_id] = record.index
         for key, encoded in storage.scan(OUTCOME + pack_u64(outcomes_from), family_end(OUTCOME)):
             sessions._replay(int.from_bytes(key[1:], "big"), layout.decode_outcome_record(encoded), covered)
+        sessions._by_owner = {owner: dict.fromkeys(sorted(ids)) for owner, ids in sessions._by_owner.items()}
+        sessions._answer_bytes = Usage()
+        for session in sessions.by_id.values():
+            sessions._answer_bytes.add(session.owner, session.memory_bytes)
         known = [(session.last_ms + TTL_MS, session.id) for session in sessions.by_id.values()]
         sessions._deadlines = Deadlines(sessions._deadline_of, known)
         return sessions
@@ -305,10 +339,21 @@ class Sessions:
     # --- shared -----------------------------------------------------------------------------------------------------
 
     def _add(self, session_id: int, now_ms: int, owner: int) -> Session:
-        session = self.by_id[session_id] = Session(session_id, now_ms, owner)
+        session = Session(session_id, now_ms, owner)
+        self._enter(session)
         self._touch(session, now_ms)
         self._deadlines.add(now_ms + TTL_MS, session_id)
         return session
+
+    def _enter(self, session: Session) -> None:
+        self.by_id[session.id] = session
+        self._by_owner.setdefault(session.owner, {})[session.id] = None
+        self._counts.add(session.owner)
+
+    def _acknowledge(self, session: Session, acked_below: int) -> None:
+        before = session.memory_bytes
+        session.acknowledge(acked_below)
+        self._answer_bytes.add(session.owner, session.memory_bytes - before)
 
     def _touch(self, session: Session, now_ms: int) -> None:
         session.last_ms = now_ms
@@ -317,7 +362,13 @@ class Sessions:
             self._unwritten[session.id] = self._index
 
     def _end(self, session_id: int) -> None:
-        del self.by_id[session_id]
+        session = self.by_id.pop(session_id)
+        of_owner = self._by_owner[session.owner]
+        del of_owner[session_id]
+        if not of_owner:
+            del self._by_owner[session.owner]
+        self._counts.add(session.owner, -1)
+        self._answer_bytes.add(session.owner, -session.memory_bytes)
         self._unwritten.pop(session_id, None)
 
 

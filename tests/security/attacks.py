@@ -36,7 +36,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "unit/test_transport.py::test_the_number_of_connected_strangers_is_bounded",
         "unit/test_raft_parts.py::test_strangers_cannot_fill_the_memory",
     ),
-    "used-up-sessions": ("unit/test_access.py::test_clients_that_may_write_nothing_cannot_use_up_the_sessions",),
+    "used-up-pools": ("unit/test_shares.py",),
+    "filled-log": ("unit/test_screening.py",),
     "slow-clients": ("services/test_slow_clients.py",),
     "hidden-request": (
         "services/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",

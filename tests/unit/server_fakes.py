@@ -76,6 +76,9 @@ class FakeMachine:
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
         return None
 
+    def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
+        return None
+
     def prefetch(self, requests: Iterable[model.Read]) -> None:
         pass
 

@@ -17,7 +17,6 @@ from kvstore.secret import hash_of
 from kvstore.server import admin_keys
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
-from kvstore.state import sessions
 from kvstore.system.env import LoopScheduler, SystemClock, SystemFiles, system_environment
 from tests.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
 from tests.patience import PATIENCE_S, until
@@ -147,21 +146,6 @@ async def test_without_an_admin_key_a_client_cannot_act_on_the_cluster(tmp_path:
             for call in (shop.status(digest=True), shop.member_remove("n2"), shop.transfer_leader(), shop.compact(1)):
                 assert await code_of(call) == "access_denied"
             assert await code_of(shop.export()) == "access_denied"
-
-
-async def test_clients_that_may_write_nothing_cannot_use_up_the_sessions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise strangers who may read some public records could keep everybody else from writing."""
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
-        await ops.access_add(model.ANYBODY, read=[b"public/"])
-        async with cluster.client() as stranger:
-            assert await code_of(stranger.put(b"public/1", b"")) == "access_denied"
-        monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
-        async with cluster.client() as stranger, cluster.client("ops") as another:
-            assert await code_of(stranger.put(b"public/1", b"")) == "too_many_sessions"
-            await another.put(b"public/1", b"")
-            assert await stranger.get(b"public/1") is not None
 
 
 async def test_a_backup_needs_only_the_right_to_read_everything(tmp_path: Path) -> None:

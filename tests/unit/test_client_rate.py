@@ -17,6 +17,7 @@ from msgspec import Raw
 from kvstore import Client, KvError, codec, model
 from kvstore.server.native import NativeDoor
 from kvstore.server.ports import ClientConnection, Reply
+from kvstore.shares import ADMINS
 from tests.fakes.network import FakeNetwork, run
 from tests.simulation.cluster.clients import SimulatedConnector
 from tests.simulation.cluster.loop import VirtualLoop
@@ -40,6 +41,9 @@ class Leader:
         return sorted(self.writes_s + self.reads_s)
 
     def gone(self, connection: ClientConnection) -> None: ...
+
+    def caller(self, connection: ClientConnection) -> int:
+        return ADMINS
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
         now_s = self.world.now_s

@@ -13,7 +13,7 @@ from tests.imports import ROOT, imported, imports, modules, name_of, sources, to
 # The rooms of its package that each room may import, besides itself. A room is a folder or a file directly in the
 # package. A single module of a room can be listed as "room.module".
 GROUND = {"counter", "addresses", "backup", "codec", "errors", "installed", "limits", "meters", "model", "packing"}
-GROUND |= {"backoff", "secret", "versions"}
+GROUND |= {"backoff", "secret", "shares", "versions"}
 OUTSIDE = {f"system.{name}" for name in ("countdown", "env", "rate_limited_log", "dialling", "shortage")}
 OUTSIDE |= {"system.certificates", "system.tls"}
 KVSTORE = {
@@ -22,6 +22,7 @@ KVSTORE = {
     "backoff": set(),
     "packing": {"model"},
     "secret": set(),
+    "shares": set(),
     "counter": {"model", "errors"},
     "errors": set(),
     "meters": set(),

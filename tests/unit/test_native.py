@@ -14,6 +14,7 @@ from kvstore.server import native
 from kvstore.server.native import NativeDoor
 from kvstore.server.ports import ClientConnection, Reply
 from kvstore.server.throttle import HELD_BYTES_MAX, HOLD_S
+from kvstore.shares import ADMINS
 from kvstore.system.rate_limited_log import LOG_EVERY_S
 from tests.fakes.network import FakeNetwork, run
 from tests.unit.server_fakes import RecordingLog, World, virtual_environment
@@ -30,6 +31,10 @@ class Node:
         self.asked: list[tuple[codec.ClientFrame, Reply, ClientConnection | None]] = []
         self.left: list[ClientConnection] = []
         self.is_starting = False
+        self.next_caller = ADMINS
+
+    def caller(self, connection: ClientConnection) -> int:
+        return self.next_caller
 
     def gone(self, connection: ClientConnection) -> None:
         self.left.append(connection)
