@@ -159,6 +159,13 @@ fuzz: $(VENV)/installed-to-test
 	@echo "python -m tests.fuzz $(FUZZ_ALL)"
 	@$(BIN)/python -m tests.fuzz $(FUZZ_ALL)
 
+# COSTS='SORT Txn' searches only for these; --help lists the options.
+costs: MINUTES = 10
+COSTS_ALL = $(COSTS) --minutes $(MINUTES) --seed $(or $(SEED),1)
+costs: $(VENV)/installed-to-test
+	@echo "python -m tests.costs $(COSTS_ALL)"
+	@$(BIN)/python -m tests.costs $(COSTS_ALL)
+
 # ATTACK='eavesdrop flood' tries only these. Otherwise malformed HTTP and the packages follow.
 security: MINUTES = 1
 SECURITY_ALL = $(ATTACK) --minutes $(MINUTES) --seed $(or $(SEED),1)

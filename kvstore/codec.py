@@ -442,6 +442,10 @@ class FrameReader:
         """The size of the frame that is not complete yet."""
         return len(self._buffer)
 
+    def keep(self, data: bytes) -> None:
+        """Take data without looking at it. The next `feed` yields its frames, also if it brings no data itself."""
+        self._buffer += data
+
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yield every body that is complete now. Raises the error of `oversized`."""
         if self._buffer:

@@ -181,6 +181,8 @@ def _check_access(request: SetAccess | model.AddSecret) -> None:
 def _check_commands(request: RunCommands) -> None:
     if not 0 < len(request.root) <= model.COMMANDS_ROOT_BYTES_MAX:
         raise Refused(f"the root of Redis keys has 1 to {model.COMMANDS_ROOT_BYTES_MAX} bytes")
+    if len(request.blocks) > model.BLOCKS_MAX:
+        raise Refused(f"one request has at most {model.BLOCKS_MAX} blocks of commands", code="too_many_operations")
     count = sum([len(block.commands) + len(block.watched) for block in request.blocks])
     if count > model.COMMANDS_MAX:
         raise Refused(
@@ -231,24 +233,29 @@ def _check_depth(path: tuple[int, ...], depth: int) -> None:
 
 def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     _check_depth(path, depth)
+    count = len(txn.compare) + len(txn.success) + len(txn.failure)
+    _check_count(count, path)  # first, because a request has room for half a million operations
     for compare in txn.compare:
         _check_compare(compare, path)
-    count = len(txn.compare) + len(txn.success) + len(txn.failure)
     position = 0
     for branch in (txn.success, txn.failure):
         for position, operation in enumerate(branch):
             where = (*path, position)
             if type(operation) is Txn:
                 count += _check_txn(operation, where, depth + 1)
+                _check_count(count, path)
             else:
                 _check_operation(operation, where)
+    return count
+
+
+def _check_count(count: int, path: tuple[int, ...]) -> None:
     if count > model.TXN_OPERATIONS_MAX:
         raise Refused(
             f"{count} operations and compares in one transaction; the limit is {model.TXN_OPERATIONS_MAX}",
             code="too_many_operations",
             operation=path,
         )
-    return count
 
 
 def _is_plain(txn: Txn) -> bool:
@@ -257,6 +264,8 @@ def _is_plain(txn: Txn) -> bool:
     This is a shortcut: each write is checked twice, by the client and by the node.
     """
     parts = (*txn.success, *txn.failure)
+    if len(parts) + len(txn.compare) > model.TXN_OPERATIONS_MAX:
+        return False
     for part in parts:
         if type(part) is Put:
             key, value = part.key, part.value
@@ -287,7 +296,7 @@ def _is_plain(txn: Txn) -> bool:
             and 0 <= compare.operand <= model.INT64_MAX
         ):
             return False
-    return len(parts) + len(txn.compare) <= model.TXN_OPERATIONS_MAX
+    return True
 
 
 def _check_operation(operation: Put | Delete | Range | Add | Txn, path: tuple[int, ...]) -> None:

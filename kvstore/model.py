@@ -61,8 +61,9 @@ EXPORT_RECORDS_MAX = 4_000
 ACCESS_KEYS_MAX = 1_000
 ACCESS_PREFIXES_MAX = 64
 ACCESS_PREFIX_BYTES_MAX = 256
-# Redis commands in one request. They take about 0.1 s. Programs often send thousands of commands as one transaction.
+# Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
+BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all answers must fit into a frame
 COMMANDS_ROOT_BYTES_MAX = 64
 DATABASES = 16  # as many as a Redis server has by default
 TXN_DEPTH_MAX = 8  # levels of nested transactions: more would only hide how many operations there are

@@ -17,7 +17,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 4 | access keys. An entry says for each request who sent it |
 | 5 | Redis commands |
 | 6 | more Redis commands; their work counts in the budget; records of Redis keys cannot be forged |
-| 7 | each access key has a share of sessions, answers and leases |
+| 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
 
 To add a version, write its line here, raise `VERSION`, and name the requests that need it in `_SINCE`. A change of a
 decision inside `apply` needs a version, but no line in `_SINCE`: every replica applies an entry by the rules of the
@@ -39,6 +39,7 @@ WITH_ACCESS = 4
 _WITH_COMMANDS = 5
 WITH_REDIS_GUARDS = 6
 WITH_SHARES = 7
+WITH_WORK = 7
 _SINCE: dict[type, int] = {
     model.GrantLease: _WITH_LEASES,
     model.KeepLease: _WITH_LEASES,

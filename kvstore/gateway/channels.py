@@ -1,6 +1,6 @@
 """SUBSCRIBE and its like, PUBLISH and PUBSUB.
 
-A message is a change of one record of the store, and each gateway watches that record while it has subscribers. So a
+A message is a change of a record of the store, and each gateway watches these records while it has subscribers. So a
 message reaches the subscribers of all gateways once and in order, also while the leader changes. A message that a
 transaction or a script sends comes exactly if it takes effect. Events of keys travel in the same way.
 """
@@ -78,7 +78,7 @@ class Channels:
 
     async def _receive(self, from_revision: int) -> None:
         while True:
-            watch = self._client.watch(self._record, from_revision=from_revision, deletes=False, future=True)
+            watch = self._client.watch(prefix=self._record, from_revision=from_revision, deletes=False, future=True)
             try:
                 async for event in watch:
                     from_revision = event.revision + 1

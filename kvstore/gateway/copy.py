@@ -18,12 +18,14 @@ from kvstore.gateway.requests import Command
 from kvstore.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
 from kvstore.redis.database import table_id_of
 from kvstore.redis.errors import RequestRefused
-from kvstore.redis.view import TOO_MUCH_WORK
+from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 
 # The first pages are small, because most commands stop early.
 _PAGE_MIN, _PAGE_MAX = 64, 4096
 # Four times the budget of a node. More work would not end before the client gives up.
 _STEPS_MAX, _SPENT_BYTES_MAX = 4 * SCANNED_MAX, 4 * SCANNED_BYTES_MAX
+# The gateway also runs reads whose replies are too large for a node, such as HGETALL of a million fields.
+_WORK_US_MAX = 10 * WORK_US_MAX
 
 Ask = Callable[[int, Command], Any]
 """Runs a command that reads on a database of the store, and returns its reply as hiredis reads it."""
@@ -40,6 +42,8 @@ class TooLarge(Exception):  # it says what has happened
 class Copy:
     def __init__(self, ask: Ask, root: bytes) -> None:
         self._ask = ask
+        self.work = Work()
+        self.work.allow(_WORK_US_MAX)
         self._root = root
         self._records: dict[bytes, bytes | None] = {}
         self._changes: dict[bytes, bytes | None] = {}
@@ -111,7 +115,7 @@ class Copy:
         self._steps += steps
         self._spent_bytes += size_bytes
         if self._steps > _STEPS_MAX or self._spent_bytes > _SPENT_BYTES_MAX:
-            raise RequestRefused(f"ERR {TOO_MUCH_WORK}")
+            raise RequestRefused(TooMuchWork.text)
 
     # --- reading the store --------------------------------------------------------------------------------------------
 

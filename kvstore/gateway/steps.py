@@ -37,6 +37,7 @@ from kvstore.redis.numbers import integer
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
 from kvstore.redis.run import run_one
+from kvstore.work import TooMuchWork
 
 # More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64
@@ -141,7 +142,7 @@ class Steps:
                 done = await loop.run_in_executor(self._thread, self._run_on, loop, copy, jobs, seed)
             except Changed:
                 continue
-            except RequestRefused as refused:
+            except (RequestRefused, TooMuchWork) as refused:
                 if len(jobs) == 1:
                     jobs[0].answered(error(refused.text), NO_REVISION)
                 return len(jobs) == 1

@@ -42,6 +42,9 @@ class StateMachine(Protocol):
 
         If a request is at fault, that is part of the result. An exception means a bug or a failing disk: the
         node then stops applying for good.
+
+        It may pause (`kvstore/work.py`). Meanwhile the other methods must show nothing of the entry. If the node
+        cancels it, only `restore` or `close` follows.
         """
 
     def flush_due(self, share: float = 1.0) -> bool:

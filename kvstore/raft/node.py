@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from kvstore.errors import InternalError, KvError, StartupError, Unavailable
@@ -51,6 +52,7 @@ from kvstore.raft.wire.outbox import Outbox
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.work import Slices
 
 # After this long, applying pauses for heartbeats and acknowledgements. A node that catches up has much to apply.
 APPLY_SLICE_S = 0.01
@@ -98,6 +100,7 @@ class RaftNode:
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
+        self._applying = Slices()  # a long entry takes several turns
         self.apply_times, self.sync_times = Meter(), Meter()
         self._members = Configuration()
         self._members_stale = False
@@ -181,6 +184,7 @@ class RaftNode:
         """Stop taking part, answer everything that waits, and release all resources."""
         self._running = False
         self._alarm.cancel()
+        self._applying.cancel()
         self._proposals.end("this node is stopping")
         self._reads.fail_all()
         await self._snapshots.finish()
@@ -538,7 +542,7 @@ class RaftNode:
             assert kind in ("next_node_idx", "apply_command"), kind
 
     def _apply(self) -> None:
-        machine, wal = self.machine, self._wal
+        machine, wal, slices = self.machine, self._wal, self._applying
         applied, limit = machine.applied_index, self.committed
         if applied >= limit:
             return
@@ -547,7 +551,11 @@ class RaftNode:
             payload, index, term = wal.entries[applied + 1 - wal.first_index]
             assert index == applied + 1
             try:
-                result = machine.apply(index, term, EntryKind(payload[0]), memoryview(payload)[1:])
+                if slices.is_paused:
+                    result = slices.resume()
+                else:
+                    kind, content = EntryKind(payload[0]), memoryview(payload)[1:]
+                    result = slices.start(partial(machine.apply, index, term, kind, content))
             except (OSError, MemoryError):
                 raise
             except StartupError as error:
@@ -557,6 +565,9 @@ class RaftNode:
                 # A bug. Without this entry, this replica would differ from the others, so it must not go on.
                 self._fail(InternalError(f"entry {index} of term {term} could not be applied: {error!r}"))
                 return
+            if slices.is_paused:
+                self._wake()
+                break
             applied = index
             self._proposals.applied(index, term, result)
             if payload[0] == EntryKind.MEMBERS and not self._applied_members():
@@ -632,6 +643,7 @@ class RaftNode:
             return
         if not self._holds(checkpoint):
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)
+            self._applying.cancel()
             try:
                 self.machine.restore(path)
                 self._state_directory.switch(path)

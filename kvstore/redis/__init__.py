@@ -24,7 +24,7 @@ A request names a `root`, by default `redis/`. Below it:
 | root + `*members/` + id + name | a member of a large key |
 | root + `*expiry/` + time + database + `/` + key | nothing: the key has to be looked at then |
 | root + `*garbage/` + id | nothing: the members with this id belong to no key any more |
-| root + `*messages` | the newest messages that were published |
+| root + `*messages` | the newest messages that were published. If they need more records, these end with `/1`, `/2` … |
 | root + `*functions` | all libraries of FUNCTION LOAD. Only the gateway uses it |
 | root + `*scripts/` + SHA-1 | a script of SCRIPT LOAD. Only the gateway uses it |
 | root + `*settings` | the settings that change what commands do |
@@ -35,5 +35,7 @@ A request names a `root`, by default `redis/`. Below it:
    tells whether a key has changed. WATCH and scripts need this.
 2. A command raises `CommandError` before its first change. So a command that fails changes nothing.
 3. Nothing depends on chance, except on `Shared.random`, which gives the same numbers on all replicas.
-4. A new command needs a new version of the cluster, and a line in `kvstore/versions.py`.
+4. All work counts (`kvstore/work.py`). A loop counts by itself if it uses keys, members, records or arguments. Any
+   other loop takes its items from `view.work.each`. `make costs` finds those that do not.
+5. A new command needs a new version of the cluster, and a line in `kvstore/versions.py`.
 """

@@ -16,6 +16,7 @@ from kvstore.redis.numbers import integer, natural
 from kvstore.redis.registry import Args, Keys, command
 from kvstore.redis.reply import Reply
 from kvstore.redis.strings import span, value_of
+from kvstore.work import paced
 
 # Redis's limit. A program may read that far, but a string here ends after `STRING_BYTES_MAX`.
 _OFFSET_END = 1 << 32
@@ -109,7 +110,7 @@ def _run(db: Database, name: bytes, fields: list[_Field]) -> list[int | None]:
     if size_bytes > STRING_BYTES_MAX:
         raise value_too_long()
     value = bytearray(old.ljust(size_bytes, b"\0"))
-    results = [field.run(value) for field in fields]
+    results = [field.run(value) for field in db.shared.view.work.each(fields, 5)]
     if value != old:
         db.make(name, Kind.STRING).set_value(bytes(value))
         db.notify("$", "setbit", name)
@@ -207,7 +208,8 @@ def bitop(db: Database, args: Args) -> Reply:
     if action == b"NOT":
         action, values = b"XOR", [*values, b"\xff" * size_bytes]
     db.shared.view.spend((len(values) + 1) * size_bytes // _BYTES_PER_STEP)
-    result = reduce(_OPERATORS[action], (int.from_bytes(value, "little") for value in values))
+    numbers = (int.from_bytes(value, "little") for value in paced(values, 1 + size_bytes // 256))
+    result = reduce(_OPERATORS[action], numbers)
     db.set_string(target, result.to_bytes(size_bytes, "little"))
     db.notify("$", "set", target)
     return size_bytes

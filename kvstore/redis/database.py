@@ -20,6 +20,7 @@ from kvstore.model import KEY_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
 from kvstore.redis.view import TimeNotCommitted, View
+from kvstore.work import paced
 
 # The rest of a record's key is for the root and the database, and for the time in the expiry index.
 KEY_NAME_BYTES_MAX = KEY_BYTES_MAX - 300
@@ -30,6 +31,12 @@ STRING_BYTES_MAX = VALUE_BYTES_MAX - 64
 _COUNTED_BYTES_MIN = 512
 # Most commands copy the string that they use. This is one step of work (`View.spend`).
 _COPIED_BYTES_PER_STEP = 128 * 1024
+_COPIED_BYTES_PER_US = 4096
+# A request keeps the names of its keys and its messages. They count as work, so that they take at most about 50 MiB.
+_KEPT_BYTES_PER_US = 32
+_FEW_KEYS = 256
+# The largest size of a message in its record, without channel and payload.
+_MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
 """The keys of all records of a gateway begin with this."""
 # Records below the root that belong to no database.
@@ -136,6 +143,7 @@ class Shared:
     - `selected`: the database that the next command uses.
     - `too_new`: the names of commands that the version of the log entry does not have.
     - `has_guards`: false if the version of the log entry is below `versions.WITH_REDIS_GUARDS`.
+    - `splits_messages`: false if it is below `versions.WITH_WORK`. All messages are then one record, of any size.
     """
 
     __slots__ = (
@@ -150,6 +158,7 @@ class Shared:
         "root",
         "seed",
         "selected",
+        "splits_messages",
         "too_new",
         "view",
         "writes",
@@ -163,7 +172,7 @@ class Shared:
         self.writes = writes
         self.seed = seed
         self.too_new: Container[bytes] = ()
-        self.has_guards = True
+        self.has_guards = self.splits_messages = True
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.messages: list[tuple[bytes, bytes]] = []
@@ -200,6 +209,7 @@ class Shared:
 
     def publish(self, channel: bytes, payload: bytes) -> None:
         """Send a message to all subscribers of a channel, when the request takes effect."""
+        self.view.work.spend(3 + (len(channel) + len(payload)) // _KEPT_BYTES_PER_US)
         self.messages.append((channel, payload))
 
     def save(self) -> None:
@@ -207,14 +217,30 @@ class Shared:
         for database in self._databases.values():
             database.save()
         if self.messages:
-            self.view.put(self.root + MESSAGES, _encode(self.messages))
+            for number, part in enumerate(_parts(self.messages) if self.splits_messages else [self.messages]):
+                self.view.put(self.root + MESSAGES + (b"/%d" % number if number else b""), _encode(part))
+
+
+def _parts(messages: list[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the messages in parts that fit into a record, unless a single message is too large."""
+    part: list[tuple[bytes, bytes]] = []
+    part_bytes = 0
+    for message in paced(messages, 1):
+        size_bytes = len(message[0]) + len(message[1]) + _MESSAGE_OVERHEAD_BYTES
+        if part and part_bytes + size_bytes > VALUE_BYTES_MAX:
+            yield part
+            part, part_bytes = [], 0
+        part.append(message)
+        part_bytes += size_bytes
+    yield part
 
 
 class Database:
-    __slots__ = ("_keys", "_used", "now_ms", "number", "prefix", "shared")
+    __slots__ = ("_keys", "_used", "_work", "now_ms", "number", "prefix", "shared")
 
     def __init__(self, shared: Shared, number: int) -> None:
         self.shared = shared
+        self._work = shared.view.work
         self.number = number
         self.now_ms = shared.now_ms
         self.prefix = shared.root + b"%d/" % number
@@ -225,6 +251,7 @@ class Database:
 
     def find(self, name: bytes, kind: int = 0) -> Key | None:
         """Return the key, or None. With `kind`, it must be of this type. Raises `CommandError(WRONGTYPE)`."""
+        self._work.spend(2 + len(name) // _KEPT_BYTES_PER_US)
         try:
             key = self._keys[name]
         except KeyError:
@@ -315,6 +342,7 @@ class Database:
     def _key_of(self, name: bytes, record: bytes) -> Key:
         stored = decode_record(record)
         body = stored.body
+        self._work.spend(3 + len(body) // 4 if isinstance(body, dict) else 3)
         key = Key(name, stored.kind, body if isinstance(body, bytes) else self._table(body))
         key.deadline_ms, key.looked_at_ms, key.info = stored.deadline_ms, stored.looked_at_ms, stored.info
         key.is_stored = True
@@ -359,8 +387,9 @@ class Database:
 
     def settle(self) -> None:
         """Remove the keys that the command has left empty. Count the large strings that it has used."""
-        for key in self._used:
+        for key in self._used if len(self._used) < _FEW_KEYS else paced(self._used, 1):
             if (size_bytes := len(key.value)) >= _COUNTED_BYTES_MIN:
+                self._work.spend(size_bytes // _COPIED_BYTES_PER_US)
                 self.shared.view.spend(size_bytes // _COPIED_BYTES_PER_STEP, max(0, size_bytes - key.counted_bytes))
                 key.counted_bytes = size_bytes
             if key.is_empty and self._keys.get(key.name) is key:
@@ -372,9 +401,10 @@ class Database:
 
     def save(self) -> None:
         """Write the records of all keys that were changed."""
-        for key in self._keys.values():
+        for key in self._work.each(self._keys.values(), 1):
             if key is None or not (key.is_changed or key.table.is_changed):
                 continue
+            self._work.spend(3)
             # The expiry index may look at a key too early, but not too late. So most keys whose time is moved again
             # and again, as that of a session, need no new record there.
             if not key.deadline_ms:

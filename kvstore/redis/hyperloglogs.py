@@ -28,6 +28,7 @@ from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import ALL, Args, command
 from kvstore.redis.reply import Reply
 from kvstore.redis.strings import value_of
+from kvstore.work import pace
 
 _INDEX_BITS, _REST_BITS = 14, 50  # of a hash
 _REGISTERS = 1 << _INDEX_BITS
@@ -45,6 +46,8 @@ _FROM_LETTERS, _TO_LETTERS = bytes.maketrans(_LETTERS, bytes(range(64))), bytes.
 _HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
 # Steps of work (`View.spend`).
 _STEPS_TO_READ, _STEPS_TO_UNITE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
+# Further work (`View.work`).
+_HASHED_BYTES_PER_US, _STORED_US = 16, 40
 
 
 @command("PFADD", -2, writes=True)
@@ -52,6 +55,7 @@ def pfadd(db: Database, args: Args) -> Reply:
     old = _registers(db, args[0])
     registers = bytearray(old or _REGISTERS)
     for element in args[1:]:
+        db.shared.view.work.spend(2 + len(element) // _HASHED_BYTES_PER_US)
         rest, index = divmod(_hash(element), _REGISTERS)
         registers[index] = max(registers[index], (rest & -rest).bit_length() or _REST_BITS + 1)
     if bytes(registers) == old:
@@ -102,6 +106,7 @@ def _registers(db: Database, name: bytes) -> bytes | None:
 
 def _store(db: Database, name: bytes, registers: bytes) -> None:
     used = registers.translate(None, b"\0")
+    db.shared.view.work.spend(_STORED_US)
     if len(used) > _SPARSE_REGISTERS_MAX or max(used, default=0) > _SPARSE_VALUE_MAX:
         value = _DENSE + _NOTHING_CACHED + b64decode(registers.translate(_TO_LETTERS)[::-1])[::-1]
     else:
@@ -126,6 +131,7 @@ def _hash(element: bytes) -> int:
     factor, mask = 0xC6A4A7935BD1E995, (1 << 64) - 1
     state, whole = 0xADC83B19 ^ len(element) * factor & mask, len(element) // 8 * 8
     for (word,) in struct.iter_unpack("<Q", element[:whole]):
+        pace(1)
         mixed = word * factor & mask
         state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
     if whole < len(element):

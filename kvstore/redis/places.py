@@ -15,10 +15,11 @@ from kvstore.redis.database import Database, Key, Kind
 from kvstore.redis.earth import Point, distance_m
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import FixedPoint, integer
-from kvstore.redis.registry import TWO, Args, Keys, command
+from kvstore.redis.registry import TWO, Args, Keys, command, counted
 from kvstore.redis.reply import NO_LIST, Reply
 from kvstore.redis.scores import SCORE, pack, read_score, scan, score_of, store, unpack
 from kvstore.redis.sorted_sets import zadd
+from kvstore.work import paced
 
 _UNITS_M = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _DETAILS = (b"WITHDIST", b"WITHHASH", b"WITHCOORD")
@@ -59,26 +60,26 @@ def geoadd(db: Database, args: Args) -> Reply:
     if len(places) % 3 or (b"NX" in options and b"XX" in options):
         raise syntax_error()
     scored: list[bytes] = []
-    for at in range(0, len(places), 3):
+    for at in db.shared.view.work.each(range(0, len(places), 3), 5):
         scored += (b"%d" % earth.geohash(_read_point(places[at : at + 2])), places[at + 2])
-    return zadd(db, [args[0], *options, *scored])
+    return zadd(db, counted([args[0], *options, *scored], db.shared.view.work))
 
 
 def _points(db: Database, args: Args) -> list[Point | None]:
     """Return the points of members. `args` are a key and the members."""
     key = db.find(args[0], Kind.SORTED_SET)
     db.shared.view.spend(len(args) - 1)
-    return [_point_of(key, member) for member in args[1:]]
+    return [_point_of(key, member) for member in paced(args[1:], 3)]
 
 
 @command("GEOPOS", -2)
 def geopos(db: Database, args: Args) -> Reply:
-    return [NO_LIST if point is None else list(map(FixedPoint, point)) for point in _points(db, args)]
+    return [NO_LIST if point is None else list(map(FixedPoint, point)) for point in paced(_points(db, args), 1)]
 
 
 @command("GEOHASH", -2)
 def geohash(db: Database, args: Args) -> Reply:
-    return [None if point is None else earth.geohash_text(point) for point in _points(db, args)]
+    return [None if point is None else earth.geohash_text(point) for point in paced(_points(db, args), 5)]
 
 
 @command("GEODIST", -4)
@@ -160,11 +161,12 @@ class _Search(Struct):
             raise CommandError("ERR the ANY argument requires COUNT argument")
         found = list(islice(self._inside(db), self.count if b"ANY" in self.options else None))
         if self.order or (self.count and b"ANY" not in self.options):
-            found.sort(key=lambda place: place.distance, reverse=self.order == b"DESC")
+            found = db.shared.view.work.sorted(found, lambda place: place.distance, self.order == b"DESC")
         found = found[: self.count]
         if self.target is None:
-            return [self._shown(place) for place in found]
-        scored = [(place.member, pack(place.distance if self.stores_distances else place.score)) for place in found]
+            return [self._shown(place) for place in paced(found, 4)]
+        stored = paced(found, 1)
+        scored = [(place.member, pack(place.distance if self.stores_distances else place.score)) for place in stored]
         return store(db, self.target, scored, event)
 
     def _inside(self, db: Database) -> Iterator[_Found]:

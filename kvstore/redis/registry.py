@@ -6,17 +6,60 @@ The module of a type adds its commands with the decorator `command`.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import overload
 
 from msgspec import Struct
 
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import Reply
+from kvstore.work import Work
 
 Args = Sequence[bytes]
 Run = Callable[[Database, Args], Reply]
 Waits = Callable[[Args], "float | None"]
+
+# Fewer arguments are counted all at once. Each takes this time to read, if it is a number or an option.
+_FEW_ARGS, _ARG_US = 512, 2
+
+
+class _ManyArgs(Sequence[bytes]):
+    """The arguments of a command that has very many. Each use of one counts as work, so any loop over them pauses."""
+
+    __slots__ = ("_args", "_work")
+
+    def __init__(self, args: Args, work: Work) -> None:
+        self._args = args
+        self._work = work
+
+    def __len__(self) -> int:
+        return len(self._args)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._work.each(self._args, _ARG_US))
+
+    @overload
+    def __getitem__(self, at: int) -> bytes: ...
+
+    @overload
+    def __getitem__(self, at: slice) -> Args: ...
+
+    def __getitem__(self, at: int | slice) -> bytes | Args:
+        if isinstance(at, slice):
+            part = self._args[at]
+            self._work.spend(len(part) // 64)
+            return counted(part, self._work)
+        self._work.spend(_ARG_US)
+        return self._args[at]
+
+
+def counted(args: Args, work: Work) -> Args:
+    """Return arguments whose use counts as work. Raises `TooMuchWork`."""
+    if len(args) > _FEW_ARGS:
+        return _ManyArgs(args, work)
+    work.spend(_ARG_US * len(args))
+    return args
 
 
 class Keys(Struct, frozen=True):

@@ -28,6 +28,7 @@ from typing import Any, Union
 
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import write_real
+from kvstore.work import paced
 
 
 class NoList:
@@ -57,6 +58,7 @@ class Verbatim(bytes):
 
 
 NO_LIST = NoList()
+_FEW_REPLIES = 8  # they are not worth a count (`kvstore/work.py`)
 # A list that a client asks for has to fit into its memory, and into that of the gateway.
 REPLY_BYTES_MAX = 256 * 1024 * 1024
 Reply = Union[bytes, str, int, float, None, NoList, Sequence[Any], Mapping[Any, Any], CommandError]
@@ -100,7 +102,7 @@ def _add(parts: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
     if isinstance(reply, (list, tuple)):
         if protocol == 2 and isinstance(reply, Pairs):
             parts.extend(b"*%d\r\n" % (2 * len(reply)))
-            for pair in reply:
+            for pair in paced(reply, 4):
                 _add_all(parts, pair, protocol, bytes_max)
         else:
             parts.extend(b"%b%d\r\n" % (b"~" if protocol == 3 and isinstance(reply, Members) else b"*", len(reply)))
@@ -110,7 +112,7 @@ def _add(parts: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
             _add(parts, list(reply.items()), protocol, bytes_max)
             return
         parts.extend(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
-        for pair in reply.items():
+        for pair in paced(reply.items(), 2):
             _add_all(parts, pair, protocol, bytes_max)
     elif isinstance(reply, float):
         text = write_real(reply)
@@ -133,7 +135,7 @@ def _add(parts: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
 
 
 def _add_all(parts: bytearray, replies: Sequence[Any], protocol: int, bytes_max: int) -> None:
-    for reply in replies:
+    for reply in replies if len(replies) < _FEW_REPLIES else paced(replies, 2):
         if type(reply) is bytes:
             parts.extend(b"$%d\r\n%b\r\n" % (len(reply), reply))
         else:

@@ -32,10 +32,12 @@ from kvstore.redis import (  # noqa: F401  # they add commands
 )
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
-from kvstore.redis.registry import COMMANDS, Args, Command
+from kvstore.redis.registry import COMMANDS, Args, Command, counted
 from kvstore.redis.reply import Reply
 
 _SHOWN_BYTES_MAX = 128
+# The work of the simplest command, with its reply.
+_COMMAND_US = 8
 
 
 def find(args: Args, too_new: Container[bytes] = ()) -> Command:
@@ -44,7 +46,7 @@ def find(args: Args, too_new: Container[bytes] = ()) -> Command:
     found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
     if found is None or (too_new and args[0].upper() in too_new):
         shown = b""
-        for argument in args[1:]:
+        for argument in args[1:_SHOWN_BYTES_MAX]:
             if len(shown) >= _SHOWN_BYTES_MAX:
                 break
             shown += b"'%b' " % argument[: _SHOWN_BYTES_MAX - len(shown)]
@@ -62,12 +64,13 @@ def find_public(args: Args) -> Command:
 
 def run_one(shared: Shared, args: Args) -> Reply:
     """Run a command on the selected database, and return its reply. An error of the command is a reply as well."""
-    database = shared.selected
+    database, work = shared.selected, shared.view.work
     try:
+        work.spend(_COMMAND_US)
         found = find(args, shared.too_new)
         if found.writes and not shared.writes:
             raise RequestRefused(f"ERR {found.name} writes, and this is a read")
-        reply = found.run(database, args[1:])
+        reply = found.run(database, counted(args[1:], work))
     except CommandError as error:
         reply = error
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from operator import itemgetter
 
 from msgspec import Struct
 
@@ -14,11 +15,14 @@ from kvstore.redis.keys import delete
 from kvstore.redis.numbers import integer
 from kvstore.redis.registry import Args, Keys, command
 from kvstore.redis.reply import Reply
+from kvstore.work import paced
 
 # How many values follow each option.
 _VALUES = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 # One step of work (`View.spend`).
 _GETS_PER_STEP = 2
+# Many elements may have the same long weight. Each of them reads or compares it.
+_DIGITS_PER_US = 128
 
 
 class _Query(Struct):
@@ -110,7 +114,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
     if not query.keeps_order:
         elements = _sorted(db, _elements(key, 0, size), query)[start:stop]
     elif key.kind == Kind.SET:  # it has no order
-        elements = sorted(_elements(key, 0, size), reverse=query.is_reverse)[start:stop]
+        elements = db.shared.view.work.sorted(_elements(key, 0, size), reverse=query.is_reverse)[start:stop]
     elif query.is_reverse:
         elements = list(_elements(key, size - stop, size - start))[::-1]
     else:
@@ -119,7 +123,7 @@ def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
         return elements
     db.shared.view.spend(len(elements) * len(query.gets) // _GETS_PER_STEP)
     getters = [_values_of(db, pattern) for pattern in query.gets]
-    return [get(element) for element in elements for get in getters]
+    return [get(element) for element in elements for get in paced(getters, 1)]
 
 
 def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
@@ -137,15 +141,19 @@ def _sorted(db: Database, elements: Iterable[bytes], query: _Query) -> list[byte
 
     def text(element: bytes) -> tuple[bool, bytes]:
         weight = weight_of(element)
+        work.spend(len(weight or b"") // _DIGITS_PER_US)
         return weight is not None, weight or b""
 
     def number(element: bytes) -> tuple[float, bytes]:
         weight = weight_of(element) or b"0"
+        work.spend(len(weight) // _DIGITS_PER_US)
         # As in Redis, there may be spaces before the number, but not after it.
         score = scores.read_score(weight.lstrip(), "ERR One or more scores can't be converted into double")
         return score, element
 
-    return sorted(elements, key=text if query.is_alpha else number, reverse=query.is_reverse)
+    work, weigh = db.shared.view.work, text if query.is_alpha else number
+    weighed = [(weigh(element), element) for element in work.each(list(elements), 2)]
+    return [element for _, element in work.sorted(weighed, itemgetter(0), query.is_reverse)]
 
 
 def _values_of(db: Database, pattern: bytes) -> Callable[[bytes], bytes | None]:

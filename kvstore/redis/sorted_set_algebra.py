@@ -17,6 +17,7 @@ from kvstore.redis.numbers import integer, natural
 from kvstore.redis.registry import Args, Keys, command
 from kvstore.redis.reply import Pairs, Reply
 from kvstore.redis.scores import MEMBER, count, pack, read_score, score_of, store, unpack
+from kvstore.work import paced
 
 _SOURCES = Keys(counted_at=1)
 _TARGET_AND_SOURCES = Keys(1, 1, counted_at=2)
@@ -87,7 +88,7 @@ def _query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query:
     keys = [db.find(key) for key in args[1 : size + 1]]
     if any(key is not None and key.kind not in (Kind.SET, Kind.SORTED_SET) for key in keys):
         raise wrong_type()
-    query = _Query([_Source(key) for key in keys])
+    query = _Query([_Source(key) for key in paced(keys, 2)])
     options = iter(args[size + 1 :])
     for argument in options:
         option = argument.upper()
@@ -118,7 +119,7 @@ def _by_size(query: _Query) -> list[_Source]:
 
 def _union(query: _Query) -> dict[bytes, float]:
     scores: dict[bytes, float] = {}
-    for source in _by_size(query):
+    for source in paced(_by_size(query), 1):
         for member, score in source.items():
             old = scores.get(member)
             scores[member] = score if old is None else query.aggregate(old, score)
@@ -142,7 +143,7 @@ def _difference(query: _Query) -> dict[bytes, float]:
     """Return the members of the first set that no other set has."""
     first, *others = query.sources
     left = dict(first.items())
-    for other in others:
+    for other in paced(others, 2):
         if other.size < len(left):
             gone = [member for member, _ in other.items()]
         else:
@@ -152,31 +153,31 @@ def _difference(query: _Query) -> dict[bytes, float]:
     return left
 
 
-def _reply(query: _Query, scores: dict[bytes, float]) -> Reply:
-    found = sorted([(score, member) for member, score in scores.items()])
+def _reply(db: Database, query: _Query, scores: dict[bytes, float]) -> Reply:
+    found = db.shared.view.work.sorted([(score, member) for member, score in scores.items()])
     return Pairs([(member, score) for score, member in found]) if query.with_scores else [member for _, member in found]
 
 
 def _store(db: Database, name: bytes, scores: dict[bytes, float], event: str) -> int:
-    return store(db, name, [(member, pack(score)) for member, score in scores.items()], event)
+    return store(db, name, [(member, pack(score)) for member, score in paced(scores.items(), 1)], event)
 
 
 @command("ZUNION", -3, _SOURCES)
 def zunion(db: Database, args: Args) -> Reply:
     query = _query(db, "zunion", args, b"WEIGHTS", b"AGGREGATE", b"WITHSCORES")
-    return _reply(query, _union(query))
+    return _reply(db, query, _union(query))
 
 
 @command("ZINTER", -3, _SOURCES)
 def zinter(db: Database, args: Args) -> Reply:
     query = _query(db, "zinter", args, b"WEIGHTS", b"AGGREGATE", b"WITHSCORES")
-    return _reply(query, dict(_intersection(query)))
+    return _reply(db, query, dict(_intersection(query)))
 
 
 @command("ZDIFF", -3, _SOURCES)
 def zdiff(db: Database, args: Args) -> Reply:
     query = _query(db, "zdiff", args, b"WITHSCORES")
-    return _reply(query, _difference(query))
+    return _reply(db, query, _difference(query))
 
 
 @command("ZINTERCARD", -3, _SOURCES)

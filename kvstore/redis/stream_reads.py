@@ -16,11 +16,12 @@ from kvstore.redis import stream_ids
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import integer
-from kvstore.redis.registry import Args, Keys, command
+from kvstore.redis.registry import Args, Keys, command, counted
 from kvstore.redis.reply import NO_LIST, Named, Reply
 from kvstore.redis.stream_groups import Group, Pending, find_group
 from kvstore.redis.stream_ids import HIGHEST
 from kvstore.redis.stream_records import ENTRIES_BYTES_MAX, Entry, Stream, reply_bytes, shown
+from kvstore.work import paced
 
 _NEW = HIGHEST  # XREADGROUP with `>`: the entries that the group has not yet delivered
 
@@ -123,7 +124,7 @@ def _waits(args: Args) -> float | None:
 
 @command("XREAD", -4, Keys(other=_keys), waits=_waits)
 def xread(db: Database, args: Args) -> Reply:
-    wanted = _reading((b"XREAD", *args))
+    wanted = _reading(counted((b"XREAD", *args), db.shared.view.work))
     streams = []
     for name, text in zip(wanted.keys, wanted.ids, strict=True):
         stream = Stream.find(db, name)
@@ -137,7 +138,7 @@ def xread(db: Database, args: Args) -> Reply:
             last_id = stream_ids.read(text)
         streams.append((name, stream, last_id))
     found = Named()
-    for name, stream, last_id in streams:
+    for name, stream, last_id in paced(streams, 2):
         if stream is not None and last_id < stream.state.last_id:
             entries = wanted.take(stream.range(stream_ids.after(last_id)))
             if entries:
@@ -150,7 +151,7 @@ def xread(db: Database, args: Args) -> Reply:
 
 @command("XREADGROUP", -7, Keys(other=_keys), writes=True, waits=_waits)
 def xreadgroup(db: Database, args: Args) -> Reply:
-    wanted = _reading((b"XREADGROUP", *args))
+    wanted = _reading(counted((b"XREADGROUP", *args), db.shared.view.work))
     assert wanted.group is not None, "XREADGROUP without it is an error"
     groups: dict[bytes, Group] = {}
     after = []

@@ -144,6 +144,7 @@ class Stream:
     __slots__ = ("_db", "_key", "entries", "now_ms", "state", "table")
 
     def __init__(self, db: Database, key: Key) -> None:
+        db.shared.view.work.spend(4)
         self._db = db
         self._key = key
         self.now_ms = db.now_ms
@@ -178,12 +179,17 @@ class Stream:
 
     def get(self, entry_id: bytes) -> Entry | None:
         value = self.entries.get(entry_id)
-        return None if value is None else (entry_id, _decode_fields(value))
+        return None if value is None else self._entry(entry_id, value)
 
     def range(self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False) -> Iterator[Entry]:
         """Yield the entries from the id `first` to `last`, in order. Do not change the stream meanwhile."""
         found = self.entries.scan(first, last, reverse=reverse)
-        return ((entry_id, _decode_fields(value)) for entry_id, value in found)
+        return (self._entry(entry_id, value) for entry_id, value in found)
+
+    def _entry(self, entry_id: bytes, value: bytes) -> Entry:
+        fields = _decode_fields(value)
+        self._db.shared.view.work.spend(3 + len(fields))
+        return entry_id, fields
 
     # --- how many entries were added before an id ---------------------------------------------------------------------
 

@@ -167,7 +167,7 @@ def xadd(db: Database, args: Args) -> Reply:
     stream = Stream.make(db, args[0])
     state = stream.state
     new_id = _next_id(stream, options.new_id)
-    stream.entries.put(new_id, encode(fields))
+    stream.entries.put(new_id, encode(tuple(fields)))
     state.last_id = new_id
     state.added += 1
     trim, trimmed = options.trim, 0

@@ -11,6 +11,7 @@ from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import integer
 from kvstore.redis.registry import TWO, Args, command
 from kvstore.redis.reply import Reply
+from kvstore.work import Work, pace, paced
 
 # Redis's limit. The table then has 16 MiB here.
 _CELLS_MAX = 1 << 27
@@ -38,7 +39,7 @@ def lcs(db: Database, args: Args) -> Reply:
     if cells > _CELLS_MAX:
         raise CommandError("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
     db.shared.view.spend((len(left) + len(right)) // _BYTES_PER_STEP + cells // _CELLS_PER_STEP)
-    runs = _common_runs(left, right)
+    runs = _common_runs(left, right, db.shared.view.work)
     common = b"".join([left[start : start + size] for start, _, size in reversed(runs)])
     if b"IDX" not in options:
         return len(common) if b"LEN" in options else common
@@ -51,20 +52,20 @@ def lcs(db: Database, args: Args) -> Reply:
     return {b"matches": matches, b"len": len(common)}
 
 
-def _common_runs(left: bytes, right: bytes) -> list[tuple[int, int, int]]:
+def _common_runs(left: bytes, right: bytes, work: Work) -> list[tuple[int, int, int]]:
     """Return the pieces of the subsequence, the last one first: where each begins in both strings, and its size."""
-    places = {
-        byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in set(left) & set(right)
-    }
+    common = work.each(set(left) & set(right), 1 + len(right) // 128)
+    places = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
     row = ones = (1 << len(right)) - 1
     table, row_bytes = bytearray(), (len(right) + 7) // 8
-    for byte in left:
+    for byte in paced(left, 1 + row_bytes // 128):
         matching = row & places.get(byte, 0)
         row = (row + matching | row - matching) & ones
         table += row.to_bytes(row_bytes, "little")
     runs: list[tuple[int, int, int]] = []
     in_left, in_right = len(left) - 1, len(right) - 1
     while in_left >= 0 and in_right >= 0:
+        pace(1)
         if left[in_left] == right[in_right]:
             size = runs.pop()[2] if runs and runs[-1][:2] == (in_left + 1, in_right + 1) else 0
             runs.append((in_left, in_right, size + 1))

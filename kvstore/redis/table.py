@@ -9,7 +9,7 @@ Each type decides what its names and values are. See the top of `hashes.py`, `li
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
 
@@ -18,6 +18,7 @@ from msgspec import Struct
 from kvstore.model import KEY_BYTES_MAX, RESULT_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.errors import CommandError, RequestRefused
 from kvstore.redis.view import View
+from kvstore.work import pace, paced
 
 # A change of a small table copies all of it, into the log of changes as well. A large one costs a record for each
 # member, and a search in RocksDB to list them. Both cost about the same at this size.
@@ -38,6 +39,9 @@ _READ_PER_CHOICE = 10
 _REPEATED_MAX = RESULT_BYTES_MAX // 6
 # One step of work (`View.spend`).
 _REPEATED_PER_STEP, _SEARCHED_PER_STEP = 8, 256
+# One microsecond of work (`View.work`): commands copy, hash or parse these bytes, or compare these names.
+_BYTES_PER_US, _SEARCHED_PER_US = 128, 8
+_SEARCHED_AT_ONCE = 32_768
 
 
 class Large(Struct, array_like=True, frozen=True, gc=False):
@@ -87,12 +91,16 @@ class Table:
     def get(self, name: bytes) -> bytes | None:
         """Return the value of a member, or None."""
         if self._members is not None:
-            return self._members.get(name)
+            value = self._members.get(name)
+            self._view.work.spend(1 + (len(name) + len(value or b"")) // _BYTES_PER_US)
+            return value
+        self._view.work.spend(1 + len(name) // _BYTES_PER_US)
         value = self._view.get(self._prefix + _place(name))
         return value if value is None or len(name) <= NAME_BYTES_MAX else value[_rest_bytes(value) :]
 
     def put(self, name: bytes, value: bytes) -> bool:
         """Set a member. Returns True if it is new."""
+        self._view.work.spend(2 + len(name) // _BYTES_PER_US)
         self.is_changed = True
         members = self._members
         if members is not None:
@@ -108,6 +116,7 @@ class Table:
 
     def delete(self, name: bytes) -> bool:
         """Delete a member. Returns False if there is none with this name."""
+        self._view.work.spend(2 + len(name) // _BYTES_PER_US)
         if self._members is not None:
             if self._members.pop(name, None) is None:
                 return False
@@ -131,18 +140,29 @@ class Table:
         change the table meanwhile."""
         if self._members is not None:
             members = self._members
-            names = [name for name in members if name >= start and (not end or name < end)]
-            names.sort(reverse=reverse)
+            work = self._view.work
+            names = [name for name in self._names() if name >= start and (not end or name < end)]
+            names = work.sorted(names, reverse=reverse)
             return self._counted((name, members[name]) for name in names)
         at = len(self._prefix)
         return (_member(key[at:], value) for key, value in self._records(start, end, reverse))
 
+    def _names(self) -> Iterable[bytes]:
+        """Return the names of the members in memory, for a search through all of them."""
+        assert self._members is not None
+        self._view.work.spend(2 + self.count // _SEARCHED_PER_US)
+        return self._members if self.count <= _SEARCHED_AT_ONCE else paced(self._members, 1)
+
     def _counted(self, members: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """Return members that are in memory. If the table has grown large in this request, they count like records."""
         if self.count <= SMALL_MEMBERS_MAX:
-            return members
+            return map(self._spend_on, members)
         self._view.spend(self.count // _SEARCHED_PER_STEP)
         return map(self._count_one, members)
+
+    def _spend_on(self, member: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
+        self._view.work.spend(2 + (len(member[0]) + len(member[1])) // _BYTES_PER_US)
+        return member
 
     def _count_one(self, member: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
         self._view.spend(1, len(member[0]) + len(member[1]))
@@ -151,7 +171,7 @@ class Table:
     def count_between(self, start: bytes, end: bytes) -> int:
         """Return how many names are in `[start, end)`. This takes as long as to read them."""
         if self._members is not None:
-            return sum([start <= name < end for name in self._members])
+            return sum([start <= name < end for name in self._names()])
         return sum(1 for _ in self._records(start, end))
 
     def _records(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -185,9 +205,11 @@ class Table:
             members = list(self.scan(start, end))
             return members[int(chance * len(members))]
         first, last = next(self.scan(start, end)), next(self.scan(start, end, reverse=True))
+        self._view.work.spend(min(len(first[0]), len(last[0])) // 4)
         at = 0
         while first[0][at : at + 1] == last[0][at : at + 1] and at < len(first[0]):
             at += 1
+            pace(1)
         low, high = (
             int.from_bytes(name[at : at + _CHOSEN_BYTES].ljust(_CHOSEN_BYTES, b"\0"), "big")
             for name in (first[0], last[0])
@@ -208,8 +230,8 @@ class Table:
             members = list(self.scan(start))
             if count < 0:
                 self._view.spend(-count // _REPEATED_PER_STEP)
-                return [members[int(random() * len(members))] for _ in range(-count)]
-            for at in range(min(count, len(members))):
+                return [members[int(random() * len(members))] for _ in paced(range(-count), 1)]
+            for at in paced(range(min(count, len(members))), 1):
                 other = at + int(random() * (len(members) - at))
                 members[at], members[other] = members[other], members[at]
             return members[:count]
@@ -235,7 +257,7 @@ class Table:
             for name, value in members.items():
                 self._put_record(name, value)
             self._members = None
-            self._low = min(map(_place, members))
+            self._low = min(map(_place, paced(members, 1)))
         return Large(self._id, self.count, self._low)
 
     def _put_record(self, name: bytes, value: bytes) -> None:

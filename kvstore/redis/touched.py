@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
@@ -19,7 +19,7 @@ class Touched(Struct, frozen=True):
     is_written: bool
 
 
-def touched(root: bytes, database: int, commands: Sequence[Args], *, has_guards: bool) -> Iterator[Touched]:
+def touched(root: bytes, database: int, commands: Iterable[Args], *, has_guards: bool) -> Iterator[Touched]:
     """Yield what the commands touch. Unknown commands touch nothing, and fail later.
 
     A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-TOO_MUCH_WORK = "this needs too much time or memory for one request, and nothing was changed; ask for less at a time"
+from kvstore.work import Work
+
+STEP_US = 10
 
 
 class View(Protocol):
     """The records of the store during one request, with the changes of the request so far."""
+
+    work: Work
+    """Counts all that the request does. Keys, members, records and arguments count by themselves when they are used."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a record, or None."""
@@ -29,8 +34,9 @@ class View(Protocol):
         """Return 12 bytes that no earlier call has returned, in this store."""
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
-        """Count work and memory that a command needs besides reading records. A step takes about 10 µs.
+        """Count work and memory like records that are scanned. A step takes `STEP_US`, and also counts in `work`.
 
+        Entries of version 6 are refused by these numbers. So they never change: count further work only in `work`.
         If the request has needed too much, this raises an error that ends the whole request.
         """
 

@@ -15,6 +15,8 @@ Rules
   connection is refused if its key has too many. It is closed if its buffers grow beyond the share.
 - With a rate limit, requests beyond the rate are read and wait here (`Throttle`). So signs of life can overtake them,
   and the client always hears something. A request that has waited too long is refused (`overloaded`).
+- One read from a socket may have thousands of frames. After `_TURN_US` of work, the rest waits for the next turn of the
+  loop. Waiting connections take turns.
 - There is no task and no future for each request.
 
 The door translates and counts. The node decides what a request means, and who the client is (`Handler`). If the node
@@ -63,6 +65,10 @@ _HANDSHAKES_MIN = 16
 _SWEEP_S = 1.0
 # How long a door that closes waits until its clients have read their last answers.
 _LINGER_S = 1.0
+# The work of all connections between two looks of the loop at its other sockets and timers. A frame counts as the most
+# costly one of its size: a request for the status, or a request of nothing but the smallest parts.
+_TURN_US = 30_000
+_FRAME_US, _FRAME_BYTES_PER_US = 25, 16
 _MALFORMED = "malformed_frame"
 # How many late requests are refused at once. This takes a millisecond or two.
 _LATE_AT_ONCE = 256
@@ -122,6 +128,8 @@ class NativeDoor:
         self._places = Usage()  # the connections that have sent it
         self.buffers = Usage()
         self._sweeping = Countdown(env.scheduler.call_later)
+        self.left_us = _TURN_US
+        self.waiting: dict[_Connection, None] = {}  # connections that have work for a later turn, in order
         self._pressed = False
         self._closing = False
         self._on_empty: Callable[[], None] | None = None
@@ -199,6 +207,20 @@ class NativeDoor:
 
     def later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
         return self._env.scheduler.call_later(delay_s, callback)
+
+    def spend(self, cost_us: int) -> None:
+        """Count work of a connection. When `left_us` is used up, all connections wait for the next turn of the loop."""
+        left_us = self.left_us
+        self.left_us = left_us - cost_us
+        if 0 < left_us <= cost_us:
+            self.call_soon(self._next_turn)
+
+    def _next_turn(self) -> None:
+        self.left_us = _TURN_US
+        while self.waiting and self.left_us > 0:
+            connection = next(iter(self.waiting))
+            del self.waiting[connection]
+            connection.go_on()
 
     def closed_for_junk(self, peer: str, error: KvError) -> None:
         self.junk[error.code] += 1
@@ -359,6 +381,11 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
+        door = self._door
+        if door.left_us <= 0:
+            self._reader.keep(data)
+            self._wait_for_loop()
+            return
         if self._throttle is not None:
             self._line_up(self._throttle, data)
             self._count_buffers()
@@ -367,12 +394,26 @@ class _Connection(asyncio.Protocol):
             for body in self._reader.feed(data):
                 if not self._receive(body):
                     return
+                if door.left_us <= 0:
+                    self._wait_for_loop()
+                    break
         except Refused as error:
             self._refuse(error)
             return
         self._count_buffers()
         if self._in_flight >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
             self.update_reading()
+
+    def _wait_for_loop(self) -> None:
+        """Leave further frames in the reader, and read no more, until the door calls `go_on`."""
+        self._door.waiting[self] = None
+        self.update_reading()
+
+    def go_on(self) -> None:
+        """Do the work for which the last turn of the loop had no time."""
+        self._run_postponed()
+        self.data_received(b"")
+        self.update_reading()
 
     def pause_writing(self) -> None:
         self._send_paused = True
@@ -399,9 +440,14 @@ class _Connection(asyncio.Protocol):
         self._send(frame)
 
     def _run_postponed(self) -> None:
-        postponed = self._postponed
+        postponed, door = self._postponed, self._door
         while postponed and not self.congested:
+            if door.left_us <= 0:
+                self._wait_for_loop()
+                return
+            began = door.now()
             postponed.popleft()()
+            door.spend(int((door.now() - began) * 1e6))
 
     # --- requests and answers -----------------------------------------------------------------------------------------
 
@@ -409,6 +455,7 @@ class _Connection(asyncio.Protocol):
         """Take one frame. Returns False if the connection ends with it. Raises `Refused` for a wrong frame."""
         frame = codec.decode_client_frame(body)
         door = self._door
+        door.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
         if not self._greeted:
             if not isinstance(frame, (codec.Hello, codec.HelloAs)):
                 raise Refused("the first frame must be Hello, and the next one must wait for Welcome", code=_MALFORMED)
@@ -534,8 +581,12 @@ class _Connection(asyncio.Protocol):
                 frame = codec.decode_client_frame(body)
                 if self._greeted and frame.id > 0:
                     throttle.add(body, is_sign_of_life(frame), now)
+                    self._door.spend(_FRAME_US)
                 elif not self._receive(body):
                     return
+                if self._door.left_us <= 0:
+                    self._wait_for_loop()
+                    break
         except Refused as error:
             self._refuse(error)
             return
@@ -554,7 +605,7 @@ class _Connection(asyncio.Protocol):
             return
         now = door.now()
         try:
-            while self._has_room and (body := throttle.next(now)) is not None:
+            while self._has_room and door.left_us > 0 and (body := throttle.next(now)) is not None:
                 self._receive(body)
             for _ in range(_LATE_AT_ONCE):
                 if (body := throttle.late(now)) is None:
@@ -603,6 +654,7 @@ class _Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         wanted = self._has_room and (self._throttle is None or not self._throttle.full)
+        wanted = wanted and self not in self._door.waiting
         if wanted and not self._reading:
             self._reading = True
             transport.resume_reading()

@@ -51,6 +51,7 @@ from kvstore.server.chores import Chores
 from kvstore.server.failures import not_leading, refusal, shutting_down, starting
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
+from kvstore.server.long_reads import Job
 from kvstore.server.native import NativeDoor, NativeStats
 from kvstore.server.ports import ClientConnection, Reply
 from kvstore.server.quota import QUOTA, Quota
@@ -65,6 +66,7 @@ from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.system.certificates import CertificateFiles
 from kvstore.system.env import Environment, Log
+from kvstore.work import pause
 
 if TYPE_CHECKING:
     from kvstore.server.http import HttpDoor
@@ -323,7 +325,7 @@ class ServerNode:
             self._watches.gone(connection)
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
-        """Return the status of this node. With `digest` it hashes the whole state, and does nothing else meanwhile."""
+        """Return the status of this node. With `digest` it hashes the whole state, and may pause."""
         raft, machine = self._raft, self.machine
         status = raft.status()
         return model.NodeStatus(
@@ -365,11 +367,20 @@ class ServerNode:
         except Refused as error:
             reply(refusal(frame.id, error))
             return
-        status = self.status(digest=frame.digest)
-        if not rights.is_admin:
-            members = tuple(msgspec.structs.replace(one, peer_address="", node_id="") for one in status.members)
-            status = msgspec.structs.replace(status, members=members, node_id="")
-        reply(codec.StatusAnswer(frame.id, status))
+
+        def tell() -> None:
+            while frame.digest and self.machine.is_applying and pause():
+                pass  # a digest has whole entries
+            status = self.status(digest=frame.digest)
+            if not rights.is_admin:
+                members = tuple(msgspec.structs.replace(one, peer_address="", node_id="") for one in status.members)
+                status = msgspec.structs.replace(status, members=members, node_id="")
+            reply(codec.StatusAnswer(frame.id, status))
+
+        if frame.digest:
+            self._reads.long.run(actor, Job(tell, lambda error: reply(self._failure(frame.id, error)), is_scan=True))
+        else:
+            tell()
 
     def _write(self, frame: codec.Write, reply: Reply, actor: int) -> None:
         raft = self._raft

@@ -14,6 +14,8 @@ Reads that are ready together are served together, so that their records can be 
 heartbeat. If a client reads its answers slowly, its next read waits until the connection has room. The number of
 waiting reads is bounded, and each access key has a share of it; further ones are refused (`overloaded`). The keys take
 turns, so that the many reads of one do not hold up the others.
+
+A single read that takes longer than a slice goes on in `long_reads.py`.
 """
 
 from __future__ import annotations
@@ -27,10 +29,11 @@ from typing import NamedTuple
 from msgspec import Raw
 
 from kvstore import codec, model
-from kvstore.errors import KvError, Unavailable
+from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.exports import Exports
-from kvstore.server.failures import share_used, shutting_down
+from kvstore.server.failures import refusal, share_used, shutting_down
+from kvstore.server.long_reads import Job, LongReads
 from kvstore.server.ports import ClientConnection, Reply
 from kvstore.shares import ADMINS, FairQueue, Usage
 from kvstore.state.access import NOBODY
@@ -48,8 +51,12 @@ _CATCH_UP_POLL_S = 0.05
 # About 5 ms of work, at 5 to 10 us a read, or for copying large results.
 SLICE_READS = 512
 SLICE_BYTES = 4 * 1024 * 1024
-# A count scans many records but returns little. A single one may take longer than this (`state/budget.py`).
+# A count scans many records but returns little.
 SLICE_S = 0.005
+# These reads return one page, and have nothing else to do.
+_SHORT = frozenset({model.DescribeLease, model.ListLeases, model.ListAccess, model.Export})
+# The rest of a frame is for the id.
+_ANSWER_BYTES_MAX = codec.FRAME_BYTES_MAX - 32
 
 
 class Waiting(NamedTuple):
@@ -86,6 +93,7 @@ class Reads:
         self._machine = machine
         self._failure = failure
         self._exports = Exports(env, machine)
+        self.long = LongReads(env, machine)
         self._collecting: list[Waiting] = []
         self._rounds = 0
         self._under_way = 0
@@ -100,7 +108,7 @@ class Reads:
 
     @property
     def waiting(self) -> int:
-        return len(self._collecting) + self._under_way + len(self._ready) + len(self._behind)
+        return len(self._collecting) + self._under_way + len(self._ready) + len(self._behind) + self.long.waiting
 
     def linearizable(self, read: Waiting) -> None:
         if self._full(read):
@@ -140,6 +148,7 @@ class Reads:
         """Refuse all waiting reads. Call nothing else afterwards."""
         self._is_stopped = True
         self._exports.stop()
+        self.long.stop(shutting_down())
         waiting = [*self._collecting, *self._ready, *(entry.read for entry in self._behind)]
         self._collecting, self._behind = [], []
         self._ready.clear()
@@ -193,7 +202,7 @@ class Reads:
             if read.connection is not None and read.connection.congested:
                 read.connection.postpone(partial(self._answer_late, read))
                 continue
-            served_bytes += self._answer(read)
+            served_bytes += self._begin(read)
             if served_bytes >= SLICE_BYTES or monotonic() >= until:
                 break
         if ready:
@@ -215,7 +224,27 @@ class Reads:
         if self._is_stopped:
             self._refuse([read], shutting_down())
         else:
+            self._begin(read)
+
+    def _begin(self, read: Waiting) -> int:
+        """Answer a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
+        request = read.request
+        if (type(request) is model.Range and request.end is None) or type(request) in _SHORT:
+            return self._answer(read)
+        self._usage.add(read.caller)
+        self.long.run(read.connection, Job(partial(self._run_long, read), partial(self._fail_long, read)))
+        return 0
+
+    def _run_long(self, read: Waiting) -> None:
+        if read.connection is not None and read.connection.congested:
+            read.connection.postpone(partial(self._answer_late, read))
+        else:
             self._answer(read)
+        self._usage.add(read.caller, -1)
+
+    def _fail_long(self, read: Waiting, error: KvError) -> None:
+        self._usage.add(read.caller, -1)
+        read.reply(refusal(read.id, error) if isinstance(error, Refused) else self._failure(read.id, error))
 
     def _answer(self, read: Waiting) -> int:
         """Answer one read. Returns the size of its result."""
@@ -242,6 +271,9 @@ class Reads:
             return 0
         except OSError as error:  # the disk failed
             read.reply(self._failure(read.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+            return 0
+        if len(result) > _ANSWER_BYTES_MAX:
+            read.reply(refusal(read.id, _record_too_large()))
             return 0
         read.reply(codec.Answer(read.id, Raw(result)))
         return len(result)
@@ -273,3 +305,11 @@ class Reads:
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._behind:
             self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
+
+
+def _record_too_large() -> Refused:
+    return Refused(
+        "this range has a record that is too large to send: an earlier version has stored too many messages of Redis "
+        "in it. Delete the record that ends with `*messages`",
+        code="result_too_large",
+    )

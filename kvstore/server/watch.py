@@ -13,6 +13,9 @@ One revision may have tens of thousands of changes. Live watches that match it f
 A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
 longer than a slice.
 
+One change may match tens of thousands of watches. So the hub's work pauses, and its methods wait for each other
+(`in_order.py`). Meanwhile the node applies further entries.
+
 A slow watch costs almost nothing. It ends when the history that it needs next is compacted (`revision_compacted`). The
 door closes its connection if the client reads nothing at all.
 
@@ -31,7 +34,9 @@ import itertools
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from functools import partial
 from itertools import islice
+from operator import attrgetter
 
 from intervaltree import IntervalTree
 from msgspec import Raw
@@ -41,12 +46,14 @@ from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.admission import ended
 from kvstore.server.failures import refusal, share_used, shutting_down
+from kvstore.server.in_order import InOrder, in_order
 from kvstore.server.ports import ClientConnection, Reply
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.work import pace, paced, paced_sorted
 
 # Each watch takes about 1 KiB. A client that needs more should watch a prefix, or use several connections or nodes.
 WATCHES_PER_CONNECTION_MAX = 10_000
@@ -65,6 +72,8 @@ ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
 # time, if many watches match, or if the records before have to be found. A larger revision is read from history.
 SLICE_CHANGES = 512
 SLICE_S = 0.002
+# The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
+_WATCH_US, _SENT_BYTES_PER_US = 50, 512
 # How often a connection is told the position of its watches. So a watch whose keys never change can resume from a
 # revision that is not compacted. The hub also looks this often for watches that must end.
 PROGRESS_S = 1.0
@@ -72,6 +81,7 @@ PROGRESS_S = 1.0
 LEADERLESS_S = 3.0
 # An interval needs an end, so this is a key above all others.
 _ABOVE_ALL_KEYS = b"\xff" * (model.KEY_BYTES_MAX + 1)
+_serial_of = attrgetter("serial")
 
 
 class _State(IntEnum):
@@ -188,6 +198,7 @@ class _Index:
         self._ranges = IntervalTree()
 
     def matching(self, key: bytes) -> Iterator[_Watch]:
+        pace(2 + len(self._prefixes))
         watches = self._keys.get(key)
         if watches is not None:
             yield from tuple(watches)
@@ -196,23 +207,24 @@ class _Index:
             if watches is not None:
                 yield from tuple(watches)
         if self._ranges:
-            for interval in sorted(self._ranges.at(key), key=lambda interval: interval.data.serial):
-                yield interval.data
+            pace(_WATCH_US)
+            yield from paced_sorted([interval.data for interval in self._ranges.at(key)], key=_serial_of)
 
     def matching_any(self, keys: list[bytes]) -> Iterator[_Watch]:
         """Yield the watches that match any of very many keys, each once. Costs a few dict lookups for a key."""
-        for key in keys:
+        for key in paced(keys, 1):
             if key in self._keys:
                 yield from tuple(self._keys[key])
         for length, prefixes in self._prefixes.items():
+            pace(len(keys) * (256 + length) // 1024)
             for prefix in dict.fromkeys([key[:length] for key in keys]):
                 if prefix in prefixes:
                     yield from tuple(prefixes[prefix])
         if self._ranges:
-            in_order = sorted(keys)
-            for interval in sorted(self._ranges, key=lambda interval: interval.data.serial):
-                at = bisect_left(in_order, interval.begin)
-                if at < len(in_order) and in_order[at] < interval.end:
+            keys = paced_sorted(keys)
+            for interval in paced(paced_sorted(self._ranges, key=lambda interval: interval.data.serial), 1):
+                at = bisect_left(keys, interval.begin)
+                if at < len(keys) and keys[at] < interval.end:
                     yield interval.data
 
     def add(self, watch: _Watch) -> None:
@@ -273,7 +285,8 @@ class WatchHub:
         self._serials = itertools.count()
         self._leaderless_since: float | None = None
         self._leaderless = False
-        self._stopped = False
+        self._stopped = self._must_judge = False
+        self.order = InOrder(env.scheduler)
         self._sweeping = Countdown(env.scheduler.call_later)
 
     @property
@@ -293,6 +306,7 @@ class WatchHub:
         """End every watch. None can be opened afterwards."""
         self._stopped = True
         self._sweeping.stop()
+        self.order.stop()
         self._end_all(shutting_down())
         for arrivals in (self._opening, self._arriving):
             for frame, reply, _ in arrivals.values():
@@ -301,6 +315,7 @@ class WatchHub:
 
     # --- requests of clients ------------------------------------------------------------------------------------------
 
+    @in_order
     def open(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
         try:
             limits.check_watch(frame.start, frame.end, frame.from_revision, frame.window_bytes)
@@ -331,9 +346,15 @@ class WatchHub:
         watch = self._find(frame.id, connection)
         if watch is not None and frame.size_bytes > 0:
             watch.credit = min(watch.credit + frame.size_bytes, model.WATCH_WINDOW_BYTES_MAX)
-            self._resume(watch)
+            if watch.state is _State.PARKED:
+                self._resume(watch)
 
     def cancel(self, frame: codec.WatchCancel, connection: ClientConnection) -> None:
+        if len(self.order.waiting) < 2 * WATCHES_MAX:  # with more, most of them name no watch
+            self._cancel(frame, connection)
+
+    @in_order
+    def _cancel(self, frame: codec.WatchCancel, connection: ClientConnection) -> None:
         watch = self._find(frame.id, connection)
         if watch is not None:
             self._remove(watch)
@@ -344,6 +365,7 @@ class WatchHub:
                 self._usage.add(caller, -1)
                 reply(codec.Failure(arriving.id, "closed", "cancelled before it was open"))
 
+    @in_order
     def gone(self, connection: ClientConnection) -> None:
         """Forget the watches of a connection that was closed."""
         watcher = self._watchers.get(connection)
@@ -394,9 +416,10 @@ class WatchHub:
             if self._arriving:
                 self._barrier()
 
-        self._raft.read_index(passed)
+        self._raft.read_index(partial(self.order.run, passed))
 
     def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
+        pace(_WATCH_US)
         newest = self._machine().revision
         first = frame.from_revision or newest + 1
         try:
@@ -436,6 +459,7 @@ class WatchHub:
     # --- ending -------------------------------------------------------------------------------------------------------
 
     def _remove(self, watch: _Watch) -> None:
+        pace(_WATCH_US)
         watcher = watch.watcher
         del watcher.watches[watch.id]
         if not watcher.watches:
@@ -451,23 +475,34 @@ class WatchHub:
         watch.watcher.connection.push(self._failure(watch.id, error))
 
     def _end_all(self, error: KvError) -> None:
-        for watcher in tuple(self._watchers.values()):
-            for watch in tuple(watcher.watches.values()):
-                self._end(watch, error)
+        for watch in self._all():
+            self._end(watch, error)
+
+    def _all(self) -> Iterable[_Watch]:
+        """Return all watches, for a loop that may pause, and may end them."""
+        return paced([watch for watcher in self._watchers.values() for watch in watcher.watches.values()], 2)
 
     def access_changed(self) -> None:
         """End the watches whose clients have lost the right to them."""
-        for watcher in tuple(self._watchers.values()):
-            for watch in tuple(watcher.watches.values()):
+        self._must_judge = True  # at once, because an `applied` may be waiting already
+        self._judge()
+
+    @in_order
+    def _judge(self) -> None:
+        while self._must_judge:
+            self._must_judge = False
+            for watch in self._all():
                 try:
-                    self._check_rights(watch.start, watch.end, watcher.connection)
+                    self._check_rights(watch.start, watch.end, watch.watcher.connection)
                 except Refused as error:
                     self._end(watch, error)
 
     # --- delivering ---------------------------------------------------------------------------------------------------
 
+    @in_order
     def applied(self) -> None:
         """Send the changes that were just applied to the live watches."""
+        self._judge()
         machine = self._machine()
         revision = machine.revision
         first = self._revision + 1
@@ -483,10 +518,9 @@ class WatchHub:
 
     def _all_fall_behind(self, first: int, newest: int) -> None:
         """Let the live watches read the revisions from `first` to `newest` from history."""
-        for watcher in self._watchers.values():
-            for watch in watcher.watches.values():
-                if watch.state is _State.LIVE and revision_of(watch.place) <= newest:
-                    self._fall_behind(watch, first)
+        for watch in self._all():
+            if watch.state is _State.LIVE and revision_of(watch.place) <= newest:
+                self._fall_behind(watch, first)
 
     def _fall_behind(self, watch: _Watch, first: int) -> None:
         """Let a watch read from history, from revision `first` on, or from its own place if that is later."""
@@ -501,7 +535,8 @@ class WatchHub:
 
         There must be at least one change. Returns the place after the last one.
         """
-        encode = self._machine().event
+        machine = self._machine()
+        encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
         place = first
@@ -513,20 +548,22 @@ class WatchHub:
             here, place = changed.place, changed.after
             encoded: dict[bool, bytes] = {}
             for watch in matching(changed.key):
+                pace(2)
                 if watch.state is not state or not first <= watch.place <= here:
                     continue
                 if not (watch.wants_deletes if changed.deleted else watch.wants_puts):
                     continue
-                if not watch.has_room:
+                if not watch.has_room or (state is _State.BEHIND and changed.revision <= machine.compacted_revision):
                     self._park(watch, here)
                     continue
                 event = encoded.get(watch.prev)
                 if event is None:
                     event = encoded[watch.prev] = encode(changed, watch.prev)
                 watch.add(changed, event)
+                pace(len(event) // _SENT_BYTES_PER_US)
                 touched[watch] = None
         assert place > first, f"history has nothing from {first} on"
-        for watch in touched:
+        for watch in paced(touched, 5):
             if watch.state is state:
                 watch.flush(place)
         return place
@@ -534,6 +571,7 @@ class WatchHub:
     def _pass_over(self, large: LargeRevision) -> None:
         """Let the live watches that match a large revision read it from history. The others skip it."""
         for watch in self._index.matching_any(large.keys):
+            pace(2)
             if watch.state is _State.LIVE and revision_of(watch.place) <= large.revision:
                 self._fall_behind(watch, large.revision)
 
@@ -556,10 +594,11 @@ class WatchHub:
             watcher.admits = ADMITTED_FIRST
             watcher.connection.postpone(lambda: self._admit(watcher))
 
+    @in_order
     def _resume(self, watch: _Watch) -> None:
         """Let a watch go on that has got credit."""
         watcher = watch.watcher
-        if watch.state is _State.PARKED and watch.credit > 0:
+        if watch.state is _State.PARKED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
             watcher.line[watch] = None
             if not watcher.waits_for_room:
                 self._admit_or_wait(watcher)
@@ -571,9 +610,10 @@ class WatchHub:
         else:
             self._wait_for_room(watcher)
 
+    @in_order
     def _admit(self, watcher: _Watcher) -> None:
         """Let the first watches in line read on, and the others after them."""
-        for watch in tuple(islice(watcher.line, watcher.admits)):
+        for watch in paced(tuple(islice(watcher.line, watcher.admits)), 1):
             del watcher.line[watch]
             watch.state = _State.BEHIND
             self._behind[watch] = None
@@ -583,6 +623,7 @@ class WatchHub:
         if watcher.line:
             self._env.scheduler.call_soon(self._admit_more, watcher)
 
+    @in_order
     def _admit_more(self, watcher: _Watcher) -> None:
         watcher.waits_for_room = False
         if watcher.line:
@@ -595,6 +636,7 @@ class WatchHub:
             self._catch_up_due = True
             self._env.scheduler.call_soon(self._catch_up)
 
+    @in_order
     def _catch_up(self) -> None:
         """Read one slice of history, for the watch that has waited longest and all others within the slice."""
         self._catch_up_due = False
@@ -626,13 +668,15 @@ class WatchHub:
             yield changed
             if watch.state is not _State.BEHIND or now() >= until:
                 return
+            if changed.revision <= self._machine().compacted_revision:  # during a pause
+                return
 
     def _advance(self, first: Place, place: Place) -> None:
         """Note that the watches within a slice have read it, from `first` to `place`.
 
         A watch that now has everything becomes live. The others go to the end of the line.
         """
-        for watch in tuple(self._behind):
+        for watch in paced(tuple(self._behind), 2):
             if watch.place < first:
                 continue
             if watch.place <= place:
@@ -647,11 +691,15 @@ class WatchHub:
 
     # --- once a second ------------------------------------------------------------------------------------------------
 
+    @in_order
     def _sweep(self) -> None:
+        if self._stopped:
+            return
         self._sweeping.start(PROGRESS_S, self._sweep)
         self._look_for_leader()
         self._end_compacted()
         for watcher in self._watchers.values():
+            pace(5 + len(watcher.watches) // 8)
             if watcher.told_revision < self._revision and not watcher.connection.congested:
                 behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
                 watcher.told_revision = -1 if behind else self._revision
@@ -671,11 +719,10 @@ class WatchHub:
 
     def _end_compacted(self) -> None:
         oldest = self._machine().compacted_revision
-        for watcher in tuple(self._watchers.values()):
-            for watch in tuple(watcher.watches.values()):
-                next_revision = revision_of(watch.place)
-                if watch.state is not _State.LIVE and next_revision <= oldest:
-                    self._end(watch, _compacted(next_revision, oldest))
+        for watch in self._all():
+            next_revision = revision_of(watch.place)
+            if watch.state is not _State.LIVE and next_revision <= oldest:
+                self._end(watch, _compacted(next_revision, oldest))
 
 
 def _id_taken(watch_id: int) -> Refused:

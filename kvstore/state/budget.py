@@ -18,6 +18,10 @@ The requests of one log entry also share a budget of the same size. When it is u
 are sent back unexecuted (`SENT_BACK`), and the client repeats them. So no entry takes much longer than its largest
 request.
 
+**Work** is the time that a request takes, in all that it does (`kvstore/work.py`). A request may do `WORK_US_MAX`.
+When an entry has done a third of that, it only takes cheap requests, and sends the others back. So a costly request
+cannot keep the cheap ones of other clients out. Entries below `versions.WITH_WORK` have no limit on work.
+
 Up to version 2 of a cluster, each operation had a limit of its own, and only on the number of records: `OldBudget`.
 """
 
@@ -26,8 +30,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from kvstore import model
+from kvstore import model, work
 from kvstore.errors import Refused, Unavailable
+from kvstore.work import TooMuchWork, Work, pace
 
 Pairs = Iterator[tuple[bytes, bytes]]
 
@@ -40,6 +45,17 @@ _PAST_RANGES_MAX = 16
 # A range also looks through the keys that its entry has written. This many of them take as long as one record.
 _WRITTEN_PER_RECORD = 16
 _UNBOUNDED = model.INT64_MAX
+# The work to read a record and to do something with it, and to copy its bytes a few times.
+_SCANNED_US = 3
+BYTES_PER_US = 256
+# A usual transaction or Redis command takes a tenth of this.
+_CHEAP_US = 500
+# When an entry has changed this many records, the rest of its requests are sent back. The storage writes an entry in
+# one step, which cannot pause. With the largest request on top, this takes about 50 ms.
+CHANGES_PER_ENTRY_MAX = 16_384
+# A request is also sent back if its entry would replace more than this: a quarter more than one request may. The
+# storage writes an entry in one step, which cannot pause.
+_ENTRY_REPLACED, _ENTRY_REPLACED_BYTES = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4
 
 
 class _Count:
@@ -69,17 +85,48 @@ class Budget:
     raise `Refused(range_too_large)` beyond the budget.
     """
 
-    __slots__ = ("_ahead", "_has_begun", "_is_entry", "_replaced", "_scanned")
+    __slots__ = (
+        "_ahead",
+        "_has_begun",
+        "_is_entry",
+        "_limits_work",
+        "_only_cheap",
+        "_replaced",
+        "_scanned",
+        "work",
+        "written_bytes",
+    )
 
     is_per_operation = False
 
-    def __init__(self, *, is_entry: bool) -> None:
+    def __init__(self, *, is_entry: bool, limits_work: bool = True) -> None:
         self._is_entry = is_entry
+        self._limits_work = limits_work
+        self._only_cheap = False
+        self.work = Work()
+        self.written_bytes = 0
+        """How much the Redis commands of the entry have written. A short command can write a large record."""
         self._has_begun = False
         self._scanned, self._ahead, self._replaced = _Count(), _Count(), _Count()
 
     def next_request(self) -> None:
         self._has_begun = False
+        if self._limits_work:
+            done_us = self.work.done_us
+            self._only_cheap = self._is_entry and done_us > work.WORK_US_MAX // 3
+            if not self._only_cheap:
+                self.work.allow(work.WORK_US_MAX)
+            else:
+                self.work.allow(_CHEAP_US if done_us < 3 * work.WORK_US_MAX // 2 else 0)
+
+    @property
+    def limits_entry(self) -> bool:
+        """True if this is the budget of a log entry whose work has a limit."""
+        return self._is_entry and self._limits_work
+
+    def too_much_work(self) -> Refused | Unavailable:
+        """Return the error for a request that has raised `TooMuchWork`."""
+        return sent_back() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
 
     def begin(self) -> None:
         """Give the request its budget. A second call for the same request does nothing.
@@ -120,18 +167,21 @@ class Budget:
 
     def scanning(self, pairs: Pairs) -> Pairs:
         """Yield the pairs, and count each as scanned."""
-        scanned = self._scanned
+        scanned, spend = self._scanned, self.work.spend
         for pair in pairs:
+            size_bytes = len(pair[0]) + len(pair[1])
             scanned.records += 1
-            scanned.size_bytes += len(pair[0]) + len(pair[1])
+            scanned.size_bytes += size_bytes
             if scanned.records > scanned.records_end or scanned.size_bytes > scanned.bytes_end:
                 raise _scanned_too_far()
+            spend(_SCANNED_US + size_bytes // BYTES_PER_US)
             yield pair
 
-    def count_scanned(self, records: int, size_bytes: int) -> None:
-        """Count records as scanned."""
+    def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
+        """Count records as scanned. `each_us` is the work of each."""
         if self._scanned.add(records, size_bytes):
             raise _scanned_too_far()
+        self.work.spend(records * each_us + size_bytes // BYTES_PER_US)
 
     def scanned_too_far(self, records: int, size_bytes: int) -> Refused:
         """Return the error for a request that has scanned too many records. Counts them as well."""
@@ -169,6 +219,10 @@ class Budget:
                 "after the other",
                 code="range_too_large",
             )
+        replaced = self._replaced
+        if self._limits_work and (replaced.records > _ENTRY_REPLACED or replaced.size_bytes > _ENTRY_REPLACED_BYTES):
+            raise sent_back()
+        self.work.spend(records * _SCANNED_US + size_bytes // BYTES_PER_US)
 
     def replacing(self, pairs: Pairs) -> Pairs:
         """Yield the pairs, which are about to be deleted, and count each as scanned and replaced."""
@@ -210,10 +264,11 @@ class OldBudget(Budget):
                     f"there are more than {model.SCANNED_MAX} records in this range; do it in parts",
                     code="range_too_large",
                 )
+            pace(_SCANNED_US)
             yield pair
 
-    def count_scanned(self, records: int, size_bytes: int) -> None:
-        pass
+    def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
+        pace(records * each_us)
 
     def count_ahead(self, pairs: Pairs) -> int:
         return sum(1 for _ in islice(pairs, model.COUNT_AHEAD_MAX))

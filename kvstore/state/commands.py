@@ -17,26 +17,36 @@ from kvstore import codec, model, versions
 from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers
-from kvstore.redis.database import Shared
+from kvstore.redis.database import REDIS_ROOT, Shared
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.registry import counted
 from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
-from kvstore.redis.view import TOO_MUCH_WORK, TimeNotCommitted
-from kvstore.state.budget import LARGE_BYTES, Budget
+from kvstore.redis.view import STEP_US, TimeNotCommitted
+from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
+from kvstore.work import TooMuchWork, Work, pace, paced
 
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
 # A script gets the largest record with its key and revision. These also have to fit, and take less than 8 KiB.
 _ANSWER_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
+# The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
+_LOOKED_AT_MAX = 20_000
+_REPLY_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 1024
+# When the blocks of an entry have written this much, further ones are sent back.
+_ENTRY_BYTES_MAX = 8 * 1024 * 1024
 _DAMAGED = answers.REFUSED + (
     b"ERR the records of a key are damaged, and nothing was changed: a program has written them without Redis "
     b"commands. Delete them with `kvstore del`"
 )
+_TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
+# The work of a block without its commands, and that to read or write a record by its key.
+_BLOCK_US, _RECORD_US = 10, 4
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
@@ -61,16 +71,19 @@ def run_writes(view: Overlay, request: RunCommands, now_ms: int) -> bytes:
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
     """Run blocks that change nothing. They share a budget, like those of an entry. Returns the encoded result."""
-    usual, view.budget = view.budget, Budget(is_entry=True)
-    try:
-        return _run_blocks(view, request, rights, moment)
-    finally:
-        view.budget = usual
+    view.budget = Budget(is_entry=True)
+    return _run_blocks(view, request, rights, moment)
 
 
 def is_forbidden(request: RunCommands, rights: Rights) -> bool:
     """Return whether the client surely may run none of the blocks. To be cheap, this looks only at their first keys."""
+    if request.root != REDIS_ROOT and not rights.is_admin:
+        return True
+    words = 0
     for block in request.blocks if rights.uses_redis else ():
+        words += 4 + sum(map(len, block.commands[:4]))
+        if words > _LOOKED_AT_MAX:
+            return False
         records = islice(touched(request.root, block.database, block.commands[:4], has_guards=True), 4)
         if all(rights.writes.hold(one.start, one.end) or not one.is_written for one in records):
             return False
@@ -80,14 +93,15 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
 def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
     results: list[bytes] = []
     size_bytes = 0
-    for block in request.blocks:
-        if size_bytes > model.RESULT_BYTES_MAX:
+    for block in paced(request.blocks, 1):
+        if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
             results.append(answers.AGAIN)
             continue
         view.budget.next_request()
         try:
+            view.budget.work.spend(_BLOCK_US)
             if not rights.is_admin:
-                _check_rights(rights, request.root, block, view.rules)
+                _check_rights(rights, request.root, block, view.rules, view.budget.work)
             answer = _run_block(view, request.root, block, moment)
         except TimeNotCommitted:
             answer = answers.NEEDS_LOG
@@ -95,6 +109,8 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             answer = answers.TOO_LARGE
             if view.rules >= versions.WITH_REDIS_GUARDS:
                 size_bytes += _ANSWER_BYTES_MAX  # the work was done
+        except TooMuchWork:
+            answer = _TOO_MUCH_WORK if isinstance(view.budget.too_much_work(), Refused) else answers.AGAIN
         except RequestRefused as error:
             answer = answers.REFUSED + error.text.encode()
         except Refused as refusal:
@@ -114,6 +130,14 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
     return codec.encode_result(CommandsResult(view.revision, tuple(results)))
 
 
+def _is_full(view: Overlay) -> bool:
+    """Return True if an entry takes no further block, because the storage could not write it in one short step."""
+    budget = view.budget
+    return budget.limits_entry and (
+        len(view.changes) > CHANGES_PER_ENTRY_MAX or budget.written_bytes > _ENTRY_BYTES_MAX
+    )
+
+
 def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> bytes:
     """Run the commands of a block, write what they have changed, and return their replies."""
     records = _Records(view)
@@ -130,26 +154,32 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     shared.lives_from_ms = max(now_ms, moment.now_ms)
     shared.too_new = versions.commands_after(view.rules)
     shared.has_guards = view.rules >= versions.WITH_REDIS_GUARDS
+    shared.splits_messages = view.rules >= versions.WITH_WORK
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
     # By the older rules, all commands run even if the replies are too large already.
     answer = encode_all(replies if shared.has_guards else list(replies), block.protocol, _ANSWER_BYTES_MAX)
+    records.work.spend(len(answer) // _REPLY_BYTES_PER_US)
     records.finish()
     return answer
 
 
-def _check_rights(rights: Rights, root: bytes, block: Block, rules: int) -> None:
+def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: Work) -> None:
     """Raise `RequestRefused` if the client may not run these commands."""
+    # Commands also write records beside their keys, such as `*members/`. Under another root, those belong to others.
+    if root != REDIS_ROOT and rules >= versions.WITH_WORK:
+        raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
     too_new, has_guards = versions.commands_after(rules), rules >= versions.WITH_REDIS_GUARDS
     commands = [args for args in block.commands if args[0].upper() not in too_new] if too_new else block.commands
     # If a block brings its own time, even a command that reads can delete a key as expired.
     writes_all = has_guards and block.at_ms > 0
-    for record in touched(root, block.database, commands, has_guards=has_guards):
+    for record in touched(root, block.database, (counted(args, work) for args in commands), has_guards=has_guards):
+        work.spend(2)
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
             raise RequestRefused(NO_PERMISSION)
-    for watched in block.watched:
+    for watched in work.each(block.watched, 2):
         if not rights.reads.hold(root + b"%d/%b" % (watched.database, watched.key), None):
             raise RequestRefused(NO_PERMISSION)
 
@@ -172,16 +202,18 @@ def _are_unchanged(
 class _Records:
     """The records as the commands of one block see them (`kvstore/redis/view.py`)."""
 
-    __slots__ = ("_before", "_ids", "_revision", "_view", "_writes")
+    __slots__ = ("_before", "_ids", "_revision", "_view", "_writes", "work")
 
     def __init__(self, view: Overlay) -> None:
         self._view = view
+        self.work = view.budget.work
         self._revision = view.revision + 1
         self._writes: dict[bytes, bytes | None] = {}
         self._before: dict[bytes, bytes | None] = {}
         self._ids = 0
 
     def get(self, key: bytes) -> bytes | None:
+        self.work.spend(_RECORD_US)
         packed = self._writes[key] if key in self._writes else self._view.get(key)
         if packed is None:
             return None
@@ -191,6 +223,7 @@ class _Records:
 
     def revision(self, key: bytes) -> int:
         packed = self._view.get(key)
+        self.work.spend(_RECORD_US)
         return 0 if packed is None else mod_revision_of(packed)
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
@@ -203,10 +236,15 @@ class _Records:
             yield key, packed[HEADER_BYTES:]
 
     def put(self, key: bytes, value: bytes) -> None:
+        too_large = len(key) > model.KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
+        if too_large and self._view.rules >= versions.WITH_WORK:
+            raise RequestRefused(f"ERR this would make a record of more than {model.VALUE_BYTES_MAX} bytes")
+        self.work.spend(_RECORD_US + (len(key) + len(value)) // BYTES_PER_US)
         before = self._replaced(key)
         self._writes[key] = next_record(before, value, self._revision)
 
     def delete(self, key: bytes) -> None:
+        self.work.spend(_RECORD_US)
         self._replaced(key)
         self._writes[key] = None
 
@@ -217,12 +255,13 @@ class _Records:
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         if self._view.rules < versions.WITH_REDIS_GUARDS:
+            pace(STEP_US * steps)
             return
         self._view.budget.begin()
         try:
-            self._view.budget.count_scanned(steps, size_bytes)
+            self._view.budget.count_scanned(steps, size_bytes, STEP_US)
         except Refused:
-            raise Refused(TOO_MUCH_WORK, code="range_too_large") from None
+            raise Refused(TooMuchWork.message, code="range_too_large") from None
 
     def finish(self) -> None:
         """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""
@@ -230,7 +269,12 @@ class _Records:
         if len(self._writes) > _FEW_RECORDS:
             view.budget.begin()
             view.budget.count_replaced(len(self._writes), 0)
-        view.write(self._writes, self._before)
+        if self._writes:
+            size_bytes = sum(map(len, filter(None, self._writes.values()))) + sum(map(len, self._writes))
+            replaced_bytes = sum(map(len, filter(None, self._before.values())))
+            self.work.spend_at_once((size_bytes + replaced_bytes) // _STORED_BYTES_PER_US)
+            view.budget.written_bytes += size_bytes
+            view.write(self._writes, self._before)
 
     def _replaced(self, key: bytes) -> bytes | None:
         """Return the packed record as it was before the block, and count it if it is large."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 
 from msgspec import Struct
 
@@ -21,6 +21,7 @@ from kvstore.state import layout
 from kvstore.state.layout import HISTORY, check_format, family_end, pack_u64, record_of
 from kvstore.state.mvcc import Change, Overlay, Records
 from kvstore.state.storage import Storage
+from kvstore.work import paced
 
 # How many of the last entries keep their changes in memory. A node applies a few entries before the watches get their
 # turn. An entry also keeps the records that it replaced. Most of them are in the cache of hot records anyway, but the
@@ -134,9 +135,10 @@ class Feed:
         more than `most` changes comes as one `LargeRevision`."""
         if not self._fresh or self._fresh[0].first_revision > first:
             return None
-        return [part for batch in self._fresh if batch.last_revision >= first for part in _parts(batch, first, most)]
+        batches = [batch for batch in self._fresh if batch.last_revision >= first]  # more may come during a pause
+        return [part for batch in batches for part in _parts(batch, first, most)]
 
-    def read(self, place: Place) -> Iterator[Changed]:
+    def read(self, place: Place) -> Generator[Changed, None, None]:
         """Yield every change from `place` on. Its revision must not be compacted. Each step may raise `StorageFailed`.
 
         Drop the iterator before the storage is closed.
@@ -248,7 +250,7 @@ def _changes(batch: _Batch, first: int, before: dict[bytes, bytes | None], begin
     changes: list[Changed] = []
     events = batch.events
     place = current = 0
-    for slot in range(3 * begin, 3 * end, 3):
+    for slot in paced(range(3 * begin, 3 * end, 3), 2):
         key, revision, content = events[slot : slot + 3]
         assert isinstance(key, bytes)
         assert isinstance(revision, int)

@@ -47,6 +47,7 @@ from kvstore.state.layout import (
 )
 from kvstore.state.rights import EVERYTHING, Rights
 from kvstore.state.storage import Batch, Storage
+from kvstore.work import pace, paced, paced_sorted
 
 # They take at most 100 MB of memory, without their records.
 LEASES_MAX = 500_000
@@ -235,7 +236,11 @@ class LeaseChanges:
     def keys_of(self, lease_id: int) -> list[bytes]:
         """Return the keys of a lease's records, in order. Raises `Refused(lease_not_found)`."""
         known = dict.fromkeys(self.need(lease_id).keys, True) | self.attached.get(lease_id, {})
-        return sorted([key for key, is_attached in known.items() if is_attached])
+        return paced_sorted([key for key, is_attached in known.items() if is_attached])
+
+    def count_of(self, lease_id: int) -> int:
+        """Return how many records a lease has. Raises `Refused(lease_not_found)`."""
+        return len(self.need(lease_id).keys) + self._more_keys.get(lease_id, 0)
 
     def check_room(self, lease_id: int, more: int) -> None:
         """Raise `Refused` if the lease cannot take `more` further records: `lease_not_found`, `lease_full`."""
@@ -255,7 +260,7 @@ class LeaseChanges:
         lease = self.need(lease_id)
         if lease.size_bytes < 0:
             lease = self._own(lease_id)
-            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in self.keys_of(lease_id))
+            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in paced(self.keys_of(lease_id), 5))
         if lease.size_bytes + more_bytes > model.LEASE_BYTES_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_BYTES_MAX} bytes of records; use another one",
@@ -332,6 +337,7 @@ class LeaseChanges:
     def prepare(self, batch: Batch) -> None:
         """Put all changes into the write batch of the storage."""
         for lease_id, lease in self.changed.items():
+            pace(2)
             if lease is None:
                 batch.delete(LEASE + pack_u64(lease_id))
             else:
@@ -339,7 +345,7 @@ class LeaseChanges:
                 batch.put(LEASE + pack_u64(lease_id), layout.encode(record))
         for lease_id, keys in self.attached.items():
             prefix = ATTACHED + pack_u64(lease_id)
-            for key, is_attached in keys.items():
+            for key, is_attached in paced(keys.items(), 2):
                 if is_attached:
                     batch.put(prefix + key, b"")
                 else:

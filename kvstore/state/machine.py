@@ -13,8 +13,10 @@ Rules:
   time. So data and position agree after a crash at any moment.
 - Log time is the greatest stamp so far. No other time is used here.
 - A result is encoded once. The same bytes answer the client and are kept in its session.
+- `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
+  paused, reads and the storage have nothing of it. While a read is paused, it stays at its revision.
 
-`read` runs between entries, on the same thread. `flush`, `checkpoint` and `inspect` may run in another thread, beside
+Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may run in another thread, beside
 `apply` and `read`. The caller must not let them run during `restore` and `close`.
 """
 
@@ -23,7 +25,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
-from typing import cast
+from weakref import WeakSet
 
 import msgspec
 
@@ -53,20 +55,23 @@ from kvstore.model import (
     SessionResult,
     Txn,
 )
+from kvstore.redis.database import MESSAGES
 from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
+from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.state.entries import decode_entry, newer_entry
 from kvstore.state.export import Export
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place
 from kvstore.state.layout import FORMAT, M_EPOCHS, M_FORMAT, M_MEMBERS, M_POSITION, Epoch, Position, check_format
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
-from kvstore.state.mvcc import Overlay, Records, Retention
+from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import named_keys
 from kvstore.state.rights import Rights, could_forge
 from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
 from kvstore.state.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import SENT_BACK
+from kvstore.work import Slices, TooMuchWork, pace, paced
 
 # The kinds of log entries, as in `raft/fsm.py`. A test compares the two, because `state` does not import `raft`.
 NOOP = 1
@@ -84,6 +89,9 @@ SILENCE_MS = 5_000
 # The answers to one entry are in memory together, and those in sessions are stored in one record. A full entry of usual
 # requests has about 100 KiB of answers. Only requests that ask for large records reach this limit.
 ANSWERS_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
+
+# The work of a simple request, with its session and its answer.
+_REQUEST_US = 5
 
 _OVERLOADED = txn.refused(
     Refused("the answers to the requests sent together with this one are too large; send it again", code="overloaded")
@@ -113,6 +121,7 @@ class Machine:
         "_members",
         "_open_storage",
         "_position",
+        "_readers",
         "_reads",
         "_records",
         "_retention",
@@ -123,13 +132,17 @@ class Machine:
         "_unflushed_bytes",
         "_unflushed_requests",
         "_version",
-        "_view_for_reads",
+        "is_applying",
+        "paused_read",
     )
 
     def __init__(self, open_storage: OpenStorage, path: str, retention: Retention = _RETENTION) -> None:
         """Open the state. Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`) or
         `StorageFailed`."""
         self._exports: list[Export] = []
+        self._readers: WeakSet[Generator[Changed, None, None]] = WeakSet()
+        self.paused_read = Slices()
+        """Runs the read that may be paused now. `restore` and `close` cancel it."""
         self._open_storage = open_storage
         self._retention = retention
         self._open(path)
@@ -157,7 +170,8 @@ class Machine:
         self._access = access
         self._records = Records(storage, position, epochs, self._retention)
         self._feed = Feed(storage, self._records)
-        self._view_for_reads: Overlay | None = None
+        self.is_applying = False
+        """True while an entry is paused. Its requests have changed the sessions in memory already."""
         self._stamped_index = position.index
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
@@ -229,6 +243,7 @@ class Machine:
         position = self._position
         if index != position.index + 1:
             raise InternalError(f"entry {index} cannot be applied after entry {position.index}")
+        self.is_applying = True
         try:
             if kind == DATA:
                 return self._apply_batch(index, term, payload)
@@ -239,6 +254,8 @@ class Machine:
         except BaseException as error:
             self._stopped = f"entry {index} failed with {type(error).__name__}: {error}"
             raise
+        finally:
+            self.is_applying = False
 
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
         entry = decode_entry(index, payload)
@@ -256,13 +273,14 @@ class Machine:
         results: list[bytes] = []
         answered = results.append
         size_bytes = sent_back = 0
-        for item in entry.items:
+        changes, changes_max = view.changes, CHANGES_PER_ENTRY_MAX if view.budget.limits_entry else model.INT64_MAX
+        for item in paced(entry.items, _REQUEST_US):
             request = item.request
             kind = type(request)
             if size_bytes > ANSWERS_BYTES_PER_ENTRY_MAX:
                 answered(_OVERLOADED)  # not executed and not kept: the same request may succeed in a later entry
                 continue
-            if sent_back >= SENT_BACK_PER_ENTRY_MAX:
+            if sent_back >= SENT_BACK_PER_ENTRY_MAX or len(changes) > changes_max:
                 answered(SENT_BACK)
                 continue
             if item.actor != actor or view.access is not access:
@@ -282,7 +300,7 @@ class Machine:
                 session = admitted
             if not rights.is_admin and (denied := _denied(rights, request)) is not None:
                 answer = denied
-            elif rights.has_some_redis_keys and entry.version >= versions.WITH_REDIS_GUARDS and could_forge(request):
+            elif entry.version >= rights.only_commands_since and could_forge(request):
                 answer = _ONLY_BY_COMMANDS
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
@@ -342,6 +360,7 @@ class Machine:
             batch.put(M_FORMAT, b"%d" % view.version)
         if members is not None:
             batch.put(M_MEMBERS, members)
+        pace(4 * len(view.changes))  # the rest is one step, so let it begin a slice if it is long
         self._storage.write(batch)
         records.committed(view, epochs, records_bytes)
         self._leases.committed(view.leases)
@@ -351,7 +370,6 @@ class Machine:
         self._access = view.access
         if members is not None:
             self._members = members
-        self._view_for_reads = None
 
     def _administer(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
         """Execute a request that is not an operation, and return its answer."""
@@ -387,6 +405,8 @@ class Machine:
             return txn.refused(refusal)
         except Unavailable:
             return SENT_BACK
+        except TooMuchWork:
+            return txn.too_much_work(view)
 
     def _change_leases(self, view: Overlay, at: int, request: model.Mutation) -> LeaseResult | DoneResult:
         now_ms = self._sessions.now_ms
@@ -404,6 +424,7 @@ class Machine:
         if isinstance(request, RevokeLease):
             lease, rights = view.leases.need_own(request.lease), view.leases.rights
             if not rights.is_admin:
+                view.budget.work.spend(2 * view.leases.count_of(lease.id))
                 for key in view.leases.keys_of(lease.id):  # in order, because the refusal names the first one
                     rights.check_write(key, None)
             deleted = txn.end_lease(view, request.lease)
@@ -425,11 +446,8 @@ class Machine:
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
-    @property
-    def _read_view(self) -> Overlay:
-        if self._view_for_reads is None:
-            self._view_for_reads = Overlay(self._records, self._leases, self._access, self._version)
-        return self._view_for_reads
+    def _read_view(self) -> ReadView:
+        return ReadView(self._records, self._leases, self._access, self._version)
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:
         """Read the records of several requests together. This makes them cheaper and changes no answer.
@@ -462,7 +480,7 @@ class Machine:
         denied = _denied(rights, request)
         if denied is not None or self._version < versions.WITH_REDIS_GUARDS:
             return denied
-        if rights.has_some_redis_keys and could_forge(request):
+        if self._version >= rights.only_commands_since and could_forge(request):
             return _ONLY_BY_COMMANDS
         return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
 
@@ -490,10 +508,10 @@ class Machine:
         elif isinstance(request, model.ListAccess):
             return codec.encode_result(self._access.listed(request.after))
         elif isinstance(request, model.Digest):
-            return txn.read_digest(self._read_view, request)
+            return txn.read_digest(self._read_view(), request)
         elif not is_read_only(request):  # type: ignore[arg-type]
             return txn.refused(Refused("a read may hold only ranges; send it as a write"))
-        return txn.execute(self._read_view, request)  # type: ignore[arg-type]  # exports are read by `begin_export`
+        return txn.execute(self._read_view(), request)  # type: ignore[arg-type]  # exports are read by `begin_export`
 
     def _read_leases(self, request: DescribeLease | ListLeases, log_time_ms: int) -> bytes:
         if isinstance(request, ListLeases):
@@ -514,7 +532,7 @@ class Machine:
         self._reads += 1
         committed_ms = self._position.log_time_ms
         moment = Moment(max(log_time_ms, committed_ms), committed_ms, self._reads, writes=False)
-        return run_reads(self._read_view, request, rights, moment)
+        return run_reads(self._read_view(), request, rights, moment)
 
     def begin_export(self) -> Export:
         """Return all records as they are now, to be read while others write. Raises `StorageFailed`.
@@ -522,7 +540,9 @@ class Machine:
         Close the export after use. `restore` and `close` of the machine close it as well.
         """
         self._exports = [export for export in self._exports if export.is_open]
-        pairs = cast(Generator[tuple[bytes, bytes], None, None], self._records.scan(b"", b""))
+        # Up to version 6, the messages of one Redis request were one record, of any size. It might not fit into a
+        # frame, and its subscribers have got it already.
+        pairs = (pair for pair in self._records.scan(b"", b"") if not _is_oversized(*pair))
         export = Export(pairs, self.revision, self._records.records_bytes)
         self._exports.append(export)
         return export
@@ -536,8 +556,10 @@ class Machine:
 
     def read_changes(self, place: Place) -> Iterator[Changed]:
         """Yield every change from `place` on, in order. Its revision must be above `compacted_revision`. Each step may
-        raise `StorageFailed`."""
-        return self._feed.read(place)
+        raise `StorageFailed`. The changes end early if the machine is restored or closed."""
+        changes = self._feed.read(place)
+        self._readers.add(changes)
+        return changes
 
     def event(self, changed: Changed, prev: bool) -> bytes:
         """Return the encoded `model.Event` of a change. Raises `StorageFailed`."""
@@ -590,8 +612,9 @@ class Machine:
     def digest(self) -> str:
         """Return a hash of the whole logical state. It is equal on replicas that applied the same entries.
 
-        Reads every record on the calling thread, at about 1 us each.
+        Reads every record, at about 1 us each. May pause. Call it only while `is_applying` is false.
         """
+        assert not self.is_applying, "the sessions have a part of an entry"
         state = hashlib.blake2b(digest_size=16)
         position = self._position
         stands = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
@@ -606,6 +629,7 @@ class Machine:
             state.update(b"%d %d " % (len(key), len(packed)))
             state.update(key)
             state.update(packed)
+            pace(2 + len(packed) // BYTES_PER_US)
         return state.hexdigest()
 
     # --- durability -------------------------------------------------------------------------------------------------
@@ -648,7 +672,10 @@ class Machine:
         self._open(path)
 
     def _end_exports(self) -> None:
-        """Close all exports. The storage cannot be closed while a scan uses it."""
+        """Close all exports, and end the reads that are paused. The storage cannot be closed while a scan uses it."""
+        self.paused_read.cancel()
+        for reader in tuple(self._readers):
+            reader.close()
         for export in self._exports:
             export.close()
         self._exports.clear()
@@ -662,6 +689,10 @@ class Machine:
                 step()
             except StorageFailed as error:
                 self._stopped += f"; and at the end {error}"
+
+
+def _is_oversized(key: bytes, packed: bytes) -> bool:
+    return len(packed) > layout.HEADER_BYTES + model.VALUE_BYTES_MAX and key.endswith(MESSAGES)
 
 
 def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:

@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from operator import itemgetter
 
@@ -23,7 +23,7 @@ from msgspec import Struct
 from kvstore import versions
 from kvstore.state import layout
 from kvstore.state.access import Access
-from kvstore.state.budget import Budget, OldBudget, Pairs
+from kvstore.state.budget import BYTES_PER_US, Budget, OldBudget, Pairs
 from kvstore.state.layout import (
     AFTER_TERMINATOR,
     CURRENT,
@@ -54,6 +54,7 @@ from kvstore.state.layout import (
 )
 from kvstore.state.leases import LeaseChanges, Leases
 from kvstore.state.storage import Batch, Storage
+from kvstore.work import pace, paced, paced_sorted
 
 # The cache has two generations of this size. When the newer one is full, it becomes the older one.
 CACHE_GENERATION_BYTES = 32 * 1024 * 1024
@@ -86,7 +87,22 @@ _EPOCHS_KEPT = 16
 # After this many entries of one key, a scan of history seeks the next key. A seek costs about as much as eight entries.
 _STEPS_MAX = 8
 
+# The work to begin a scan, and to find an older record of a key.
+_SEEK_US, _PAST_RECORD_US = 20, 100
+# The work to search through a batch of history, and to pass in a scan the changes that it names.
+_EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 16, 2
+# If a request writes more records, it is cheaper to sort the changed keys anew than to insert each of them.
+_INSERTED_MAX = 256
+# The storage writes an entry in one step, which cannot pause. With sorted keys, a large entry needs half the time.
+_UNSORTED_MAX = 2048
+_PACED_BYTES = 1024 * 1024
+
 _key_of = itemgetter(0)
+_Count = Callable[[int], None]
+
+
+def _uncounted(_cost_us: int) -> None:
+    pass
 
 
 class Change(Struct, gc=False):
@@ -206,13 +222,16 @@ class Records:
 
     # --- reading the past -------------------------------------------------------------------------------------------
 
-    def get_at(self, key: bytes, revision: int) -> bytes | None:
-        """Return the packed record of `key` as it was at `revision`, which must be readable. None if there was none."""
+    def get_at(self, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
+        """Return the packed record of `key` as it was at `revision`, which must be readable. None if there was none.
+
+        If a batch of history has to be searched, `count` gets that work. All replicas have the same.
+        """
         packed = self.get(key)
         if packed is not None and mod_revision_of(packed) <= revision:
             return packed
         for epoch in self._epochs_ending_after(revision):
-            packed = self._replaced_in(epoch, key, revision)
+            packed = self._replaced_in(epoch, key, revision, count)
             if packed is not None:
                 return packed
         return None
@@ -223,6 +242,7 @@ class Records:
         if revision < self.compacted_revision or (packed is not None and mod_revision_of(packed) > revision):
             return True
         for epoch in self._epochs_ending_after(revision):
+            pace(_SEEK_US)
             prefix = replaced_prefix(epoch.id) + escape(key)
             for _, entry in self._storage.scan(prefix + TERMINATOR, prefix + AFTER_TERMINATOR, reverse=True):
                 if unpack_ended(entry)[2] > revision:
@@ -232,31 +252,45 @@ class Records:
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
         """Do the same as `scan`, at an older revision. Reads the range as it is now, and its changes since then."""
-        streams: list[Iterable[tuple[bytes, bytes]]] = [
-            (pair for pair in self.scan(start, end, reverse) if mod_revision_of(pair[1]) <= revision)
-        ]
+        streams: list[Iterable[tuple[bytes, bytes]]] = [self._unchanged_since(start, end, revision, reverse)]
         for epoch in self._epochs_ending_after(revision):
             streams.append(self._replaced_scan(epoch, start, end, revision, reverse))
-        # No key is in two streams, because only one of its records was there at that revision.
-        return merge(*streams, key=_key_of, reverse=reverse)
+        # Only one record of a key was there at that revision. It is in two streams if it was replaced during a pause.
+        last = None
+        for pair in merge(*streams, key=_key_of, reverse=reverse):
+            if pair[0] != last:
+                last = pair[0]
+                yield pair
+
+    def _unchanged_since(self, start: bytes, end: bytes, revision: int, reverse: bool) -> Pairs:
+        for pair in self.scan(start, end, reverse):
+            if mod_revision_of(pair[1]) <= revision:
+                yield pair
+            else:
+                pace(2 + len(pair[1]) // BYTES_PER_US)
+
+    def changes_since(self, revision: int) -> Iterator[int]:
+        """Yield the stored size of each batch of history that begins after `revision`. All replicas have the same."""
+        for _, encoded in self._storage.scan(HISTORY + pack_u64(revision + 1), family_end(HISTORY)):
+            yield len(encoded)
 
     def _epochs_ending_after(self, revision: int) -> list[Epoch]:
         """Return the epochs that may have a record which ended after `revision`."""
         return self.epochs[max(0, bisect_right(self._first_revisions, revision + 1) - 1) :]
 
-    def _replaced_in(self, epoch: Epoch, key: bytes, revision: int) -> bytes | None:
+    def _replaced_in(self, epoch: Epoch, key: bytes, revision: int, count: _Count = pace) -> bytes | None:
         prefix = replaced_prefix(epoch.id) + escape(key) + TERMINATOR
         for _, entry in self._storage.scan(prefix, prefix + pack_u64(revision + 1), reverse=True):
-            return self._held(key, entry, revision)
+            return self._held(key, entry, revision, count)
         return None
 
-    def _held(self, key: bytes, entry: bytes, revision: int) -> bytes | None:
+    def _held(self, key: bytes, entry: bytes, revision: int, count: _Count = pace) -> bytes | None:
         """Return the record of an `i` entry if it was there at `revision`. It must not have begun later."""
         entry_format, kind, ended = unpack_ended(entry)
         check_format(entry_format)
         if ended <= revision:
             return None
-        return entry[ENDED_BYTES:] if kind == WHOLE_RECORD else self._within_batch(key, revision)
+        return entry[ENDED_BYTES:] if kind == WHOLE_RECORD else self._within_batch(key, revision, count)
 
     def _replaced_scan(self, epoch: Epoch, start: bytes, end: bytes, revision: int, reverse: bool) -> Pairs:
         prefix = replaced_prefix(epoch.id)
@@ -264,7 +298,9 @@ class Records:
         high = prefix + escape(end) if end else replaced_prefix(epoch.id + 1)
         while True:
             name, steps, held = b"", 0, False
+            pace(_SEEK_US)
             for entry_key, entry in self._storage.scan(low, high, reverse):
+                pace(3 + len(entry) // BYTES_PER_US)
                 entry_name = entry_key[REPLACED_PREFIX_BYTES:-REPLACED_SUFFIX_BYTES]
                 if entry_name != name:
                     name, steps, held = entry_name, 0, False
@@ -290,8 +326,9 @@ class Records:
             else:
                 low = prefix + name + AFTER_TERMINATOR
 
-    def _within_batch(self, key: bytes, revision: int) -> bytes | None:
+    def _within_batch(self, key: bytes, revision: int, count: _Count) -> bytes | None:
         events = self._batch_at(revision).events
+        count(len(events) // _EVENT_SLOTS_PER_US)
         found: bytes | None = None
         for at in range(0, len(events), 3):
             if events[at] == key:
@@ -343,8 +380,15 @@ class Records:
         put = batch.put
         replaced = replaced_prefix(epoch.id)
         size_bytes = 0
-        for key, change in overlay.changes.items():
+        changes: Iterable[tuple[bytes, Change]] = overlay.changes.items()
+        if len(overlay.changes) > _UNSORTED_MAX:
+            changes = ((key, overlay.changes[key]) for key in paced(paced_sorted(overlay.changes), 4))
+        paced_bytes = records_bytes + _PACED_BYTES
+        for key, change in changes:
             record, before, first = change.record, change.before, change.first_revision
+            if records_bytes + 2 * size_bytes > paced_bytes:  # this sum grows by all that goes into the batch
+                paced_bytes = records_bytes + 2 * size_bytes + _PACED_BYTES
+                pace(_PACED_BYTES // BYTES_PER_US)
             if record is not None:
                 put(CURRENT + key, record)
                 records_bytes += len(key) + len(record)
@@ -492,14 +536,15 @@ class Overlay:
         self.revision = base.revision
         self.version = version
         self.rules = versions.VERSION if rules is None else rules
-        self.budget = (Budget if self.rules >= versions.WITH_BUDGETS else OldBudget)(is_entry=rules is not None)
+        budget = Budget if self.rules >= versions.WITH_BUDGETS else OldBudget
+        self.budget = budget(is_entry=rules is not None, limits_work=self.rules >= versions.WITH_WORK)
         self.compacted_revision = base.compacted_revision
         self.changes: dict[bytes, Change] = {}
         self.events: layout.Events = []
         self._sorted: list[bytes] | None = None  # the changed keys in order; made by the first scan
         self._known = _Known()
         self._known.base = base
-        self.get = self._known.__getitem__
+        self.get: Callable[[bytes], bytes | None] = self._known.__getitem__
         """Returns the packed record of a key, or None."""
 
     def prefetch(self, keys: Iterable[bytes]) -> None:
@@ -514,7 +559,10 @@ class Overlay:
         """
         changes, events, revision, has_leases = self.changes, self.events, self.revision + 1, self.leases.count
         first_slot = slot = len(events) + 2
-        for key, record in records.items():
+        written: Iterable[tuple[bytes, bytes | None]] = records.items()
+        if len(records) > _INSERTED_MAX:
+            self._sorted, written = None, paced(records.items(), 2)
+        for key, record in written:
             before = replaced[key]
             if record is None and before is None:
                 continue
@@ -548,9 +596,10 @@ class Overlay:
         Raises `Refused(range_too_large)` if the scan passes too many deleted records.
         """
         changed: dict[bytes, bytes | None] = {}
+        self.budget.work.spend(_SEEK_US)
         if self.changes:
             if self._sorted is None:
-                self._sorted = sorted(self.changes)
+                self._sorted = self.budget.work.sorted(self.changes)
             low = bisect_left(self._sorted, start)
             high = bisect_left(self._sorted, end) if end else len(self._sorted)
             for key in self._sorted[low:high]:
@@ -568,16 +617,23 @@ class Overlay:
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:
-            return self._base.get_at(key, revision)
+            self.budget.work.spend(_PAST_RECORD_US)
+            return self._base.get_at(key, revision, self.budget.work.spend)
         changed = self._changed_by(revision)
         return changed[key] if key in changed else self._base.get(key)
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
         """Do the same as `Records` does. No change of this entry is as old as `revision`."""
+        self.budget.work.spend(2 * _SEEK_US)
         return key in self.changes or self._base.is_changed_since(key, revision)
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
         if revision <= self._base_revision:
+            if self.budget.limits_entry:
+                # The scan passes what has changed since then. Replicas differ in how much of it they pass, so all
+                # changes count. A read is simply ended when it takes too long (`server/reads.py`).
+                for size_bytes in self._base.changes_since(revision):
+                    self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)
             return self._base.scan_at(start, end, revision, reverse)
         changed = {
             key: record for key, record in self._changed_by(revision).items() if start <= key and (not end or key < end)
@@ -588,7 +644,7 @@ class Overlay:
         """Return the records that this entry had written when it was at `revision` (None: deleted)."""
         changed: dict[bytes, bytes | None] = {}
         events = self.events
-        for at in range(0, len(events), 3):
+        for at in self.budget.work.each(range(0, len(events), 3), 1):
             if events[at + 1] > revision:  # type: ignore[operator]
                 break
             key, content = events[at], events[at + 2]
@@ -600,12 +656,43 @@ class Overlay:
         return changed
 
 
+class ReadView(Overlay):
+    """The state for one read that may pause. It stays at its revision, even if entries are applied meanwhile.
+
+    It then reads from history. So the read must end if history is compacted.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, base: Records, leases: Leases, access: Access, version: int) -> None:
+        super().__init__(base, leases, access, version)
+        revision = self.revision
+
+        def get(key: bytes) -> bytes | None:
+            if base.revision == revision:
+                return base.get(key)
+            pace(_SEEK_US)
+            return base.get_at(key, revision, pace)
+
+        self.get = get
+
+    def scan(
+        self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None
+    ) -> Pairs:
+        self.budget.work.spend(_SEEK_US)
+        base = self._base  # there is no pause from here to the first step of the scan, which fixes what it sees
+        if base.revision == self.revision:
+            yield from base.scan(start, end, reverse)
+        else:
+            yield from base.scan_at(start, end, self.revision, reverse)
+
+
 def _patched(base: Pairs, changed: dict[bytes, bytes | None], reverse: bool, budget: Budget) -> Pairs:
     """Yield `base` with the changes on top, in the same order of keys.
 
     Records of `base` that were deleted are counted as scanned here. The caller counts all that it takes.
     """
-    keys = sorted(changed, reverse=reverse)
+    keys = budget.work.sorted(changed, reverse=reverse)
     at, count = 0, len(keys)
     for key, packed in base:
         while at < count and (keys[at] > key if reverse else keys[at] < key):

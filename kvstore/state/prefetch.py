@@ -13,11 +13,16 @@ from collections.abc import Iterable
 
 from kvstore.model import Add, Delete, Mutation, Put, Range, Read, RunCommands, Txn
 
+# Reading this many keys takes about 15 ms, without a pause. Further keys are read when they are needed.
+_KEYS_MAX = 4096
+
 
 def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
     """Return the keys that the requests will probably read, in any order. A key may be there twice. O(operations)."""
     keys: list[bytes] = []
     for request in requests:
+        if len(keys) >= _KEYS_MAX:
+            break
         kind = type(request)
         if kind is Txn:
             for compare in request.compare:  # type: ignore[union-attr]
@@ -35,7 +40,7 @@ def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
                 keys += [database + command[1] for command in block.commands if len(command) > 1]
         else:
             _add(keys, request)
-    return keys
+    return keys[:_KEYS_MAX]
 
 
 def _add(keys: list[bytes], request: Mutation | Read) -> None:

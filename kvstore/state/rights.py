@@ -12,7 +12,8 @@
 | changes members, access keys or versions, compacts, or hands over the leadership | admin |
 
 The record of a large Redis key names the records of its members. A made-up record could name the members of another
-key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`).
+key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`). This also
+holds if it may write all of them, but read only some. Only an admin key may choose another root than `redis/`.
 
 An admin key may do everything, because it could give itself any right. `leases.py` decides who may use a lease.
 
@@ -23,9 +24,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
+from kvstore import versions
 from kvstore.errors import Refused
 from kvstore.model import (
     ANYBODY,
+    INT64_MAX,
     AccessKey,
     Add,
     CloseSession,
@@ -47,6 +50,7 @@ from kvstore.model import (
     prefix_end,
 )
 from kvstore.redis.database import REDIS_ROOT
+from kvstore.work import pace
 
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
 # `commands.py` checks each block of commands by itself.
@@ -91,7 +95,16 @@ class Prefixes:
 class Rights:
     """The rights of one access key. `number` is that of the key, and `name` is how refusals call it."""
 
-    __slots__ = ("has_some_redis_keys", "is_admin", "name", "number", "reads", "uses_redis", "writes")
+    __slots__ = (
+        "has_some_redis_keys",
+        "is_admin",
+        "name",
+        "number",
+        "only_commands_since",
+        "reads",
+        "uses_redis",
+        "writes",
+    )
 
     def __init__(self, key: AccessKey) -> None:
         self.number = key.number
@@ -105,6 +118,13 @@ class Rights:
             prefix.startswith(REDIS_ROOT) or REDIS_ROOT.startswith(prefix)
             for prefix in (*self.reads.prefixes, *self.writes.prefixes)
         )
+        reads_all = self.reads.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
+        self.only_commands_since = INT64_MAX
+        """From this version of the cluster on, the key may not send requests that `could_forge`."""
+        if self.has_some_redis_keys:
+            self.only_commands_since = versions.WITH_REDIS_GUARDS
+        elif not reads_all and any(map(_is_redis_key, key.read)):
+            self.only_commands_since = versions.WITH_WORK
 
     def owns(self, owner: int) -> bool:
         """Return True if the key may use the leases of the key with the number `owner`."""
@@ -153,6 +173,7 @@ class Rights:
         return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED)
 
     def _check_txn(self, txn: Txn) -> None:
+        pace(len(txn.compare) + len(txn.success) + len(txn.failure))
         for compare in txn.compare:
             self.check_read(compare.key, compare.end)
         for branch in (txn.success, txn.failure):
@@ -182,6 +203,7 @@ EVERYTHING = Rights(AccessKey("", 0, (), (), True))
 def could_forge(request: object) -> bool:
     """Return whether a request writes the record of a Redis key with bytes that its client has chosen."""
     if isinstance(request, Txn):
+        pace(len(request.success) + len(request.failure))
         return any(map(could_forge, (*request.success, *request.failure)))
     if isinstance(request, RunCommands):
         return _is_redis_key(request.root)

@@ -19,6 +19,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
 from itertools import chain
 from typing import NamedTuple
 
@@ -46,10 +47,11 @@ from kvstore.model import (
     Txn,
     TxnResult,
 )
-from kvstore.state.budget import LARGE_BYTES, Budget, Pairs, sent_back
+from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
 from kvstore.state.layout import FORMAT, HEADER_BYTES, pack_header, record_of, unpack_header
 from kvstore.state.leases import LeaseMoves
 from kvstore.state.mvcc import Overlay
+from kvstore.work import TooMuchWork, pace, paced, paced_sorted
 
 # The largest size of a record in a result, without its key and value: four numbers and the lengths.
 _RECORD_OVERHEAD_BYTES = 48
@@ -58,6 +60,10 @@ _RECORDS_MAX = model.RESULT_BYTES_MAX // _RECORD_OVERHEAD_BYTES + 1
 # A sorted range drops the records that cannot be in its result whenever it has collected this much.
 _TOP_BYTES = 4 * model.RESULT_BYTES_MAX
 _TOP_RECORDS = 256
+# The work of an operation or a compare on one key, if its record has to be read from the storage.
+_OPERATION_US = 5
+# Putting this many bytes of the smallest records into a page takes this time. Larger records take less.
+_PACED_BYTES, _PACED_US = 16 * 1024, 500
 
 # The place of each target in the header of a packed record.
 _IN_HEADER = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
@@ -91,6 +97,14 @@ def execute(view: Overlay, request: Operation) -> bytes:
         return refused(refusal)
     except Unavailable:
         return SENT_BACK
+    except TooMuchWork:
+        return too_much_work(view)
+
+
+def too_much_work(view: Overlay) -> bytes:
+    """Return the answer to a request that has raised `TooMuchWork`. It may be `SENT_BACK`."""
+    error = view.budget.too_much_work()
+    return refused(error) if isinstance(error, Refused) else SENT_BACK
 
 
 def refused(refusal: Refused | Unavailable) -> bytes:
@@ -152,7 +166,7 @@ def end_lease(view: Overlay, lease_id: int) -> int:
     view.budget.begin()
     replaced: Pending = {}
     size_bytes = 0
-    for key in keys:
+    for key in paced(keys, _OPERATION_US):
         before = replaced[key] = view.get(key)
         assert before is not None, f"{key!r} is under lease {lease_id}, but there is no such record"
         size_bytes += len(key) + len(before)
@@ -166,7 +180,7 @@ def end_lease(view: Overlay, lease_id: int) -> int:
 
 
 def _transaction(view: Overlay, txn: Txn) -> bytes:
-    check_written_once(txn)
+    check_written_once(txn, view.budget.work.spend)
     run = _Run(view)
     result = run.transaction(txn)
     encoded = _encode(result)
@@ -198,6 +212,7 @@ class _Run:
         self._lease_moves = LeaseMoves(view.leases, view.get) if view.leases.count else None
 
     def transaction(self, txn: Txn) -> TxnResult:
+        self._view.budget.work.spend(_OPERATION_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
         succeeded = True
         for compare in txn.compare:
             if not holds(self._view, compare):
@@ -265,7 +280,7 @@ class _Run:
         else:
             view.budget.begin()
             pairs = list(view.budget.replacing(view.scan(delete.start, delete.end, False, writes)))
-        for key, before in pairs:
+        for key, before in paced(pairs, 1):
             if self._lease_moves is not None:
                 self._move_to_lease(0, key, before, 0)
             self._before[key] = before
@@ -312,8 +327,8 @@ def _result_too_large() -> Refused:
     )
 
 
-def check_written_once(txn: Txn) -> None:
-    """Raise `Refused(duplicate_key)` if a branch of the transaction may write a key twice."""
+def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
+    """Raise `Refused(duplicate_key)` if a branch of the transaction may write a key twice. `count` gets the work."""
     # Most transactions write single keys on success, and nothing on failure. They need no closer look.
     keys = []
     for operation in txn.success:
@@ -321,14 +336,14 @@ def check_written_once(txn: Txn) -> None:
         if kind is Put or kind is Add:
             keys.append(operation.key)  # type: ignore[union-attr]
         elif kind is not Range:
-            _written(txn)
+            _written(txn, count)
             return
     for operation in txn.failure:
         if type(operation) is not Range:
-            _written(txn)
+            _written(txn, count)
             return
     if len(set(keys)) != len(keys):
-        _written(txn)
+        _written(txn, count)
 
 
 class _Written(NamedTuple):
@@ -338,20 +353,20 @@ class _Written(NamedTuple):
     deleted: list[tuple[bytes, bytes]]
 
 
-def _written(txn: Txn, depth: int = 1) -> _Written:
+def _written(txn: Txn, count: Callable[[int], None], depth: int = 1) -> _Written:
     """Return what the transaction may write on either branch. Raises `Refused` if a branch writes a key twice."""
     if depth > model.TXN_DEPTH_MAX:
         raise Refused(f"transactions nested deeper than {model.TXN_DEPTH_MAX}", code="too_many_operations")
-    success, failure = _branch_written(txn.success, depth), _branch_written(txn.failure, depth)
+    success, failure = _branch_written(txn.success, count, depth), _branch_written(txn.failure, count, depth)
     return _Written(success.keys | failure.keys, success.deleted + failure.deleted)
 
 
-def _branch_written(branch: tuple[Operation, ...], depth: int) -> _Written:
+def _branch_written(branch: tuple[Operation, ...], count: Callable[[int], None], depth: int) -> _Written:
     writer_of: dict[bytes, int] = {}  # key -> position of the operation that may write it
     deletes: list[tuple[bytes, bytes, int]] = []  # start, end, position
     for position, operation in enumerate(branch):
         try:
-            written = _written_by(operation, depth)
+            written = _written_by(operation, count, depth)
             twice = written.keys & writer_of.keys()
             if twice:  # name the lowest key: the order of a set differs between processes, but these words must not
                 raise Refused(f"{min(twice)!r} is written twice in one transaction", code="duplicate_key")
@@ -359,11 +374,14 @@ def _branch_written(branch: tuple[Operation, ...], depth: int) -> _Written:
         except Refused as refusal:
             refusal.operation = (position, *refusal.operation)
             raise
+        count(3 + (len(written.keys) + len(written.deleted)) // 2)
         deletes += [(start, end, position) for start, end in written.deleted]
     if deletes and writer_of:
         keys = sorted(writer_of)
         for start, end, position in deletes:
-            for at in range(bisect_left(keys, start), bisect_left(keys, end) if end else len(keys)):
+            inside = range(bisect_left(keys, start), bisect_left(keys, end) if end else len(keys))
+            count(1 + len(inside) // 8)
+            for at in inside:
                 if writer_of[keys[at]] != position:
                     raise Refused(
                         f"{keys[at]!r} is written and also deleted in one transaction",
@@ -373,14 +391,14 @@ def _branch_written(branch: tuple[Operation, ...], depth: int) -> _Written:
     return _Written(set(writer_of), [(start, end) for start, end, _ in deletes])
 
 
-def _written_by(operation: Operation, depth: int) -> _Written:
+def _written_by(operation: Operation, count: Callable[[int], None], depth: int) -> _Written:
     if isinstance(operation, (Put, Add)):
         return _Written({operation.key}, [])
     if isinstance(operation, Delete):
         end = operation.start + b"\x00" if operation.end is None else operation.end
         return _Written(set(), [(operation.start, end)])
     if isinstance(operation, Txn):
-        return _written(operation, depth + 1)
+        return _written(operation, count, depth + 1)
     return _Written(set(), [])
 
 
@@ -462,6 +480,7 @@ def read_digest(view: Overlay, request: model.Digest) -> bytes:
     count, last = 0, b""
     for key, packed in pairs:
         hashed.add(key, packed)
+        pace(2 + len(packed) // BYTES_PER_US)
         count += 1
         if count == request.limit or hashed.size_bytes >= request.limit_bytes:
             last = key
@@ -533,6 +552,7 @@ def _counted(revision: int, budget: Budget, pairs: Pairs, may_cut: bool) -> Rang
             return RangeResult(revision, (Record(last, b"", 0, 0, 0),), count, True)
         count += 1
         last = key
+        pace(1 + len(packed) // BYTES_PER_US)
     budget.count_scanned(count, size_bytes)
     return RangeResult(revision, (), count)
 
@@ -570,6 +590,7 @@ def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) ->
     limit, keys_only = request.limit or model.INT64_MAX, request.keys_only
     most = min(limit, records_max)
     size_bytes, size_max, scanned_bytes = 0, model.RESULT_BYTES_MAX, 0
+    paced_bytes = _PACED_BYTES
     for key, packed in pairs:
         if len(records) == most:
             return _Page(tuple(records), scanned_bytes, (key, packed), most != limit)
@@ -579,6 +600,9 @@ def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) ->
         if (size_bytes > size_max or scanned_bytes > bytes_max) and records:
             return _Page(tuple(records), scanned_bytes - len(key) - len(packed), (key, packed), True)
         records.append(record)
+        if scanned_bytes > paced_bytes:
+            paced_bytes = scanned_bytes + _PACED_BYTES
+            pace(_PACED_US)
     return _Page(tuple(records), scanned_bytes)
 
 
@@ -642,9 +666,9 @@ class _TopRecords:
         return iter([(place[1], packed) for place, packed in self._first])
 
     def _cut(self) -> None:
-        first, size_bytes = self._first, 0
-        first.sort(reverse=self._reverse)
-        for at, (place, packed) in enumerate(first):
+        first = self._first = paced_sorted(self._first, reverse=self._reverse)
+        size_bytes = 0
+        for at, (place, packed) in enumerate(paced(first, 1)):
             if at == self._limit or size_bytes > model.RESULT_BYTES_MAX:
                 del first[at:]
                 self._last = first[-1][0]

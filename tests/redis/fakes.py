@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from kvstore.redis.database import Shared
 from kvstore.redis.reply import encode
 from kvstore.redis.run import run_all
+from kvstore.work import Work
 
 ROOT = b"redis/"
 
@@ -21,6 +22,7 @@ class FakeView:
         self.now_revision = 0
         self._names: list[bytes] = []
         self._ids = 0
+        self.work = Work()
 
     def get(self, key: bytes) -> bytes | None:
         return self.records.get(key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.model import ANYBODY, Add, RunCommands, SetAccess
+from kvstore.model import ANYBODY, Add, Put, RunCommands, SetAccess
 from kvstore.redis import answers
 from kvstore.state.access import NODE
 from tests.redis.test_state import ROOT, Node, block, revision_of
@@ -43,3 +43,24 @@ def test_a_reader_cannot_expire_a_key_with_a_time_of_its_own(node: Node) -> None
 def test_a_native_counter_cannot_take_the_place_of_a_key(node: Node) -> None:
     """Such a record would make SCAN and the chores fail for all clients."""
     assert node.do(Add(b"redis/1/a", 1)).code == "access_denied"
+
+
+def test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice() -> None:
+    node, own = Node(), (b"tenant/7/", b"cart/")
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    commands = block("SELECT 7", "SADD a " + "b" * 3000, "EXPIRE a 9")
+    for root in (b"tenant/", b"cart/"):
+        assert node.do(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
+    assert node.keys() == []
+    node.do(RunCommands(b"tenant/", (commands,)), version=6)
+    written = node.keys()
+    assert [key[:10] for key in written] == [b"tenant/*ex", b"tenant/*me", b"tenant/7/a"]
+
+
+def test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another(node: Node) -> None:
+    node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
+    forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")  # a client can guess it: it names a revision
+    assert node.do(forged).code == "access_denied"
+    node.do(forged, version=6)
+    assert b"secret" in node.look(block("HGETALL own"))[0]

@@ -46,6 +46,7 @@ class FakeMachine:
         self.log_time_ms = 1  # not 0, because a leader that has applied its first entry knows the log time
         self.stamped_index = 0
         self.applied_term = 1
+        self.is_applying = False
         self.batches: list[codec.Batch] = []
         self.records: dict[bytes, model.Record] = {}
         self.expiry_from_ms = 0

@@ -13,7 +13,7 @@ from tests.imports import ROOT, imported, imports, modules, name_of, sources, to
 # The rooms of its package that each room may import, besides itself. A room is a folder or a file directly in the
 # package. A single module of a room can be listed as "room.module".
 GROUND = {"counter", "addresses", "backup", "codec", "errors", "installed", "limits", "meters", "model", "packing"}
-GROUND |= {"backoff", "secret", "shares", "versions"}
+GROUND |= {"backoff", "secret", "shares", "versions", "work"}
 OUTSIDE = {f"system.{name}" for name in ("countdown", "env", "rate_limited_log", "dialling", "shortage")}
 OUTSIDE |= {"system.certificates", "system.tls"}
 KVSTORE = {
@@ -26,13 +26,14 @@ KVSTORE = {
     "counter": {"model", "errors"},
     "errors": set(),
     "meters": set(),
+    "work": set(),
     "codec": {"model", "errors"},
     "limits": {"model", "errors", "addresses"},
     "backup": {"model", "errors", "packing"},
     "versions": {"model", "errors"},
     "installed": {"errors"},
     "system": {"errors", "addresses", "installed"},
-    "redis": {"model"},
+    "redis": {"model", "work"},
     "state": GROUND | {"system.shortage", "redis"},
     "raft": GROUND | OUTSIDE,
     "server": GROUND | OUTSIDE | {"state", "raft", "redis"},

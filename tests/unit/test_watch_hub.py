@@ -209,6 +209,7 @@ def test_many_waiting_watches_are_served_by_few_reads(setup: Setup, monkeypatch:
         setup.watch(number, b"k", None)
     setup.asker.congested = True
     setup.put(b"k")
+    setup.world.turn()  # 5,000 watches need several slices
     reads = 0
     read_changes = Machine.read_changes
 

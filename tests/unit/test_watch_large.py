@@ -64,7 +64,7 @@ def test_a_large_revision_costs_each_change_once(setup: Setup, monkeypatch: pyte
         setup.watch(1, b"k", b"l", first=revision, prev=True)
     assert setup.asker.seen(1) == [], "first it is the turn of the others"
     credits = 0
-    while setup.hub.lagging:
+    while not credits or setup.hub.lagging:
         setup.world.turn()
         setup.credit(1, WINDOW // 4)
         credits += 1

@@ -472,7 +472,7 @@ class Watch:
 
             def checkpoint(self, path: str) -> Checkpoint:
                 made: Checkpoint = plain.checkpoint(self, path)
-                if made.index == self.applied_index:
+                if made.index == self.applied_index and not getattr(self, "is_applying", False):
                     watch._judge(watch.digest, self, made.index)
                 return made
 

@@ -14,7 +14,7 @@ mutant = catalogue.mutant
 @mutant("X15a")
 def watches_resume_without_a_barrier(patches: Patches) -> None:
     """A replica that lags accepts a watch at once, although the client's revision is in the replica's future."""
-    patches.rewrite(WatchHub, "_barrier", ("self._raft.read_index(passed)", "passed(None)"))
+    patches.rewrite(WatchHub, "_barrier", ("self._raft.read_index(partial(self.order.run, passed))", "passed(None)"))
 
 
 @mutant("X15b")

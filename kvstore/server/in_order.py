@@ -1,0 +1,78 @@
+"""Runs the methods of one object one after the other, although each of them may pause (`kvstore/work.py`).
+
+A method runs at once if no other one is paused. Otherwise it waits. So a method never sees the object half changed, and
+the loop is never held for long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+
+from kvstore.system.env import Scheduler
+from kvstore.work import Slices, pace
+
+# The least work of a call.
+_CALL_US = 20
+
+
+class InOrder:
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._slices = Slices()
+        self._is_running = False
+        self.waiting: dict[tuple[Any, ...], None] = {}
+        """Each is a function with its arguments. If the same call is made again, it waits only once."""
+
+    def run(self, *call: Any) -> None:
+        """Call a function with its arguments, now or after those that were given before."""
+        if self._is_running:  # a part of the method that runs now
+            call[0](*call[1:])
+        else:
+            self.waiting[call] = None
+            if not self._slices.is_paused:
+                self._go_on(partial(self._slices.start, self._run_waiting))
+
+    def stop(self) -> None:
+        """End the method that is paused, and run the waiting ones without a pause."""
+        self._slices.cancel()
+        self._go_on(self._run_waiting)
+
+    def _go_on(self, run_slice: Callable[[], None]) -> None:
+        self._is_running = True
+        try:
+            run_slice()
+        finally:
+            self._is_running = False
+        if self._slices.is_paused:
+            self._scheduler.call_soon(self._resume)
+
+    def _resume(self) -> None:
+        if self._slices.is_paused:
+            self._go_on(self._slices.resume)
+
+    def _run_waiting(self) -> None:
+        while self.waiting:
+            calls, self.waiting = list(self.waiting), {}
+            for function, *arguments in calls:
+                function(*arguments)
+                pace(_CALL_US)
+
+
+class _Owner(Protocol):
+    order: InOrder
+
+
+_O = TypeVar("_O", bound=_Owner)
+_P = ParamSpec("_P")
+
+
+def in_order(method: Callable[Concatenate[_O, _P], None]) -> Callable[Concatenate[_O, _P], None]:
+    """Let a method run by the `order` of its object. Pass its arguments by position."""
+
+    @wraps(method)
+    def run(self: _O, /, *arguments: _P.args, **_: _P.kwargs) -> None:
+        self.order.run(method, self, *arguments)
+
+    return run

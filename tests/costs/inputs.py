@@ -1,0 +1,317 @@
+"""The records that the store has at the start, and hostile requests for them.
+
+A request is made from a name and a list of `genes`: numbers, of which each decides one choice. So the search can change
+one choice of a costly request, and keep the others.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from random import Random
+from typing import Any, NamedTuple, TypeVar
+
+from kvstore import codec, model
+from kvstore.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
+from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_REQUESTS_MAX
+
+T = TypeVar("T")
+Command = tuple[bytes, ...]
+GENES = 24
+ROOT = b"redis/"
+LEASE = 7
+_MEGA = 1_000_000
+
+# How to call each command. A word in capitals stands for itself, and `a|b` is one of both. `( … )` is repeated, and `#`
+# is how often. The small words are in `_WORDS`: keys of a type, and other arguments.
+_SYNTAX = """
+APPEND string value; BITCOUNT string 0 -1 BIT; BITFIELD string ( INCRBY i63 number 1 ); BITFIELD_RO string ( GET u8 0 )
+BITOP AND|XOR new ( string ); BITPOS string 0|1; GETBIT string number; SETBIT string number 1; LCS string string IDX|LEN
+DECR string; DECRBY string number; INCR string; INCRBY string number; INCRBYFLOAT string score; GET string
+GETDEL string; GETEX string EX number; GETRANGE string 1 -1; SUBSTR string 1 -1; GETSET string value; MGET ( any )
+MSET ( new value ); MSETNX ( new value ); PSETEX new number value; SETEX new number value; SET new value ( GET )
+SETNX new value; SETRANGE new|string number value; STRLEN string
+PFADD new|hll ( member ); PFCOUNT ( hll ); PFMERGE new ( hll )
+COPY any new ( REPLACE ); MOVE any 1; DBSIZE; DEL ( any ); UNLINK ( any ); EXISTS ( any ); TOUCH ( any )
+EXPIRE any number ( NX ); EXPIREAT any number; PEXPIRE any number; PEXPIREAT any number; EXPIRETIME any
+PEXPIRETIME any; PERSIST any; TTL any; PTTL any; TYPE any; RENAME any new; RENAMENX any new; KEYS pattern
+SCAN 0 COUNT number ( MATCH pattern ); RANDOMKEY; SELECT 1; TIME; FLUSHALL; FLUSHDB; OBJECT ENCODING any
+MEMORY USAGE any SAMPLES number; ECHO value; PING value; PUBLISH member value
+SORT list|set|zset ALPHA|DESC BY getter ( GET getter ) STORE new; SORT_RO list|set|zset ALPHA|DESC ( GET getter )
+HDEL hash ( member ); HEXISTS hash member; HGET hash member; HGETALL hash; HINCRBY hash member 1; HKEYS hash
+HINCRBYFLOAT hash member score; HLEN hash; HMGET hash ( member ); HMSET hash|new ( member value ); HVALS hash
+HSET hash|new ( member value ); HSETNX hash member value; HSTRLEN hash member; HRANDFIELD hash number WITHVALUES
+HSCAN hash 0 COUNT number ( MATCH pattern )
+BLMOVE list list LEFT RIGHT 0; BLMPOP 0 # ( list|new ) LEFT COUNT number; BLPOP ( list|new ) 0; BRPOP ( list|new ) 0
+BRPOPLPUSH list list 0; LINDEX list number; LINSERT list BEFORE member value; LLEN list; LMOVE list new LEFT LEFT
+LMPOP # ( list|new ) RIGHT COUNT number; LPOP list number; RPOP list number; LPOS list member ( COUNT 0 )
+LPUSH list|new ( value ); RPUSH list|new ( value ); LPUSHX list ( value ); RPUSHX list ( value ); LRANGE list 0 number
+LREM list 0 member; LSET list number value; LTRIM list number number; RPOPLPUSH list list
+SADD set|new ( member ); SCARD set; SDIFF ( set ); SINTER ( set ); SUNION ( set ); SDIFFSTORE new ( set )
+SINTERSTORE new ( set ); SUNIONSTORE new ( set ); SINTERCARD # ( set ); SISMEMBER set member; SMEMBERS set
+SMISMEMBER set ( member ); SMOVE set new member; SPOP set number; SRANDMEMBER set number; SREM set ( member )
+SSCAN set 0 COUNT number ( MATCH pattern )
+BZMPOP 0 # ( zset|new ) MIN COUNT number; BZPOPMAX ( zset|new ) 0; BZPOPMIN ( zset|new ) 0; ZCARD zset
+ZADD zset|new ( score member ); ZCOUNT zset 1 inf; ZDIFF # ( zset ) WITHSCORES; ZDIFFSTORE new # ( zset )
+ZINCRBY zset score member; ZINTER # ( zset|set ) WITHSCORES; ZINTERCARD # ( zset|set ); ZINTERSTORE new # ( zset|set )
+ZUNION # ( zset|set ) WITHSCORES; ZUNIONSTORE new # ( zset|set ); ZLEXCOUNT zset [0 +; ZMSCORE zset ( member )
+ZMPOP # ( zset|new ) MAX COUNT number; ZPOPMAX zset number; ZPOPMIN zset number; ZRANDMEMBER zset number WITHSCORES
+ZRANGE zset 0 number ( WITHSCORES ); ZRANGEBYLEX zset - + LIMIT number number; ZREVRANGEBYLEX zset + -
+ZRANGEBYSCORE zset -inf inf LIMIT number number; ZREVRANGEBYSCORE zset inf -inf WITHSCORES; ZREVRANGE zset 0 number
+ZRANGESTORE new zset 0 number; ZRANK zset member; ZREVRANK zset member; ZREM zset ( member ); ZSCORE zset member
+ZREMRANGEBYLEX zset - [5; ZREMRANGEBYRANK zset 1 number; ZREMRANGEBYSCORE zset 1 number
+ZSCAN zset 0 COUNT number ( MATCH pattern )
+GEOADD zset|new ( 1.5 1.5 member ); GEODIST zset member member; GEOHASH zset ( member ); GEOPOS zset ( member )
+GEORADIUS zset 0 0 number km ASC STORE new; GEORADIUS_RO zset 0 0 number km ( WITHCOORD )
+GEORADIUSBYMEMBER zset member number km STOREDIST new; GEORADIUSBYMEMBER_RO zset member number km WITHDIST
+GEOSEARCH zset ( FROMMEMBER member ) BYBOX number number km DESC WITHCOORD
+GEOSEARCHSTORE new zset FROMMEMBER member BYRADIUS number km
+XACK stream group ( id ); XADD stream|new MAXLEN number * ( member value ); XAUTOCLAIM stream group new 0 0 COUNT number
+XCLAIM stream group member 0 ( id ) FORCE; XDEL stream ( id ); XGROUP DESTROY stream group; XINFO GROUPS stream
+XGROUP DELCONSUMER|CREATECONSUMER stream group member; XGROUP CREATE stream member 0; XINFO CONSUMERS stream group
+XINFO STREAM stream FULL COUNT number; XLEN stream; XPENDING stream group - + number 0; XPENDING stream group
+XRANGE stream - + ( COUNT number ); XREVRANGE stream + -; XREAD STREAMS ( stream ) ( 0 ); XSETID stream 999999999-0
+XREADGROUP GROUP group member STREAMS ( stream ) ( 0|> ); XTRIM stream MAXLEN number
+_EXPIRE; _FLUSHALL; _FLUSHDB; _GET_EVENTS; _KEYS 0 number; _MEMBERS set 1 0 9 0 number; _NEXT_CHORE; _RECORDS ( any )
+_REVISIONS ( any ); _SET_EVENTS value; _SWEEP; _READ_AGAIN XREAD STREAMS ( stream ) ( 0 )
+_WRITE_AGAIN BLPOP ( any ) 0
+"""
+SYNTAX: dict[str, list[list[str]]] = {}
+for _line in re.split(r"[;\n]", _SYNTAX.strip()):
+    SYNTAX.setdefault(_line.split()[0], []).append(_line.split())
+
+_TABLES = ("hash", "list", "set", "zset", "stream")
+# `%d` becomes a number that counts up. A key that ends with `new` is filled by the same block, so it is in memory.
+_WORDS: dict[str, list[bytes]] = {
+    **{kind: [kind.encode() + size for size in (b"large", b"large", b"small", b"fat", b"new")] for kind in _TABLES},
+    "string": [b"mega", b"digits", b"letters", b"k%d"],
+    "hll": [b"dense", b"sparse"],
+    "new": [b"n", b"n%d", b"n%d", b"%d" + b"n" * 3700],
+    "member": [b"", b"0", b"%d", b"%d", b"m%d", b"%d" + b"m" * 3000, b"m" * 900_000],
+    "value": [b"", b"1", b"%d", b"v" * 600, b"v" * 900_000],
+    "number": [b"0", b"1", b"-1", b"100", b"9999", b"12000", b"-170000", b"999000", b"7999000", b"9" * 18],
+    "score": [b"1", b"%d.5", b"0." + b"1" * 100_000],
+    "pattern": [b"*", b"*%d*", b"*m" * 30 + b"x", b"*" + b"?" * 700 + b"x*", b"[a-b]*" * 1000, b"*a" * 40_000],
+    "getter": [b"#", b"k*", b"*", b"hashsmall*->0", b"*" + b"g" * 500_000],
+    "id": [b"1-1", b"%d-1"],
+}
+_WORDS["any"] = [key for kind in (*_TABLES, "string") for key in _WORDS[kind]] + [b"k%d"] * 8
+
+
+class Input(NamedTuple):
+    """`requests` are sent together. `is_narrow`: by a key that is not an admin. `events`: keyspace events are on."""
+
+    requests: list[Any]
+    is_narrow: bool
+    events: bool
+
+
+class _Choices:
+    def __init__(self, genes: Sequence[int], scale: float) -> None:
+        self._genes = iter([*genes] * 10)
+        self.scale = scale
+        self._count = 0
+
+    def of(self, *options: T) -> T:
+        return options[next(self._genes) % len(options)]
+
+    def filled(self, word: bytes) -> bytes:
+        if b"%d" not in word[:12]:
+            return word
+        self._count += 1
+        return word.replace(b"%d", b"%d" % self._count, 1)
+
+
+def make(name: str, genes: Sequence[int], scale: float) -> Input:
+    """Return the input for a command or a kind of request. `scale` is the share of the usual sizes."""
+    choose = _Choices(genes, scale)
+    is_narrow, events, copies = choose.of(False, True), choose.of(False, False, True), choose.of(1, 1, _MEGA)
+    one = (lambda: _commands(name, choose)) if name in SYNTAX else (lambda: NATIVE[name](choose))
+    request = one()
+    room = int(ENTRY_BYTES_MAX * scale) // (len(codec.encode_request(request)) + 32)
+    return Input([request] * max(1, min(copies, room, ENTRY_REQUESTS_MAX)), is_narrow, events)
+
+
+# --- Redis ------------------------------------------------------------------------------------------------------------
+
+
+def _commands(name: str, choose: _Choices) -> RunCommands:
+    words = []
+    for token in choose.of(*SYNTAX[name]):
+        token = choose.of(*token.split("|")) if "|" in token else token
+        words.append(choose.of(*_WORDS[token]) if token in _WORDS else token.encode())
+    repeats, has_blocks = choose.of(1, 2, 30, 500, _MEGA, _MEGA), choose.of(False, False, True)
+    most = choose.of(1, int(model.COMMANDS_MAX * choose.scale) - 5, int(model.COMMANDS_MAX * choose.scale) - 5)
+    size = choose.of(100, 1000, int(60_000 * choose.scale))
+    first = [_fill(kind, f"{kind}new".encode(), 0, size) for kind in _TABLES if f"{kind}new".encode() in words]
+    room = int(model.REQUEST_BYTES_MAX * choose.scale) - sum(map(_size, first)) - 1000
+    groups = re.findall(rb"\(\0(.*?)\0\)", b"\0".join(words), re.DOTALL)
+    repeats = max(1, min(repeats, room // max(1, sum(len(g) + 2 + g.count(0) + 4 * g.count(b"%d") for g in groups))))
+    commands: list[Command] = []
+    while len(commands) < most and (not commands or room > _size(commands[-1]) + 10):
+        commands.append(tuple(_expanded(words, repeats, choose)))
+        room -= _size(commands[-1]) + 6 * has_blocks
+    if has_blocks:
+        return RunCommands(ROOT, tuple(Block(0, 2, (one,)) for one in [*first, *commands][: model.BLOCKS_MAX]))
+    return RunCommands(ROOT, (Block(0, 2, (*first, *commands)),))
+
+
+def _size(command: Command) -> int:
+    return 3 + sum(map(len, command)) + 2 * len(command)
+
+
+def _expanded(words: list[bytes], repeats: int, choose: _Choices) -> Iterator[bytes]:
+    rest = iter(words)
+    for word in rest:
+        if word == b"(":
+            yield from map(choose.filled, list(iter(rest.__next__, b")")) * repeats)
+        else:
+            yield b"%d" % repeats if word == b"#" and words[0][:4] != b"SORT" else choose.filled(word)
+
+
+def _fill(kind: str, key: bytes, start: int, stop: int, padding: bytes = b"") -> Command:
+    """Return a command that adds members to a key. For a stream, they are the fields of one entry."""
+    verb = {"hash": b"HSET", "list": b"RPUSH", "set": b"SADD", "zset": b"ZADD", "stream": b"XADD"}[kind]
+    words = [verb, key, b"*"] if kind == "stream" else [verb, key]
+    for number in range(start, stop):
+        member = padding + b"%d" % number
+        score = b"%d" % (number * 2_654_435_761 % 1000 if number % 2 else number * 2_654_435_761_987 % (1 << 52))
+        words += {"list": [member], "set": [member], "zset": [score, member]}.get(kind, [member, b"1"])
+    return tuple(words)
+
+
+# --- native requests --------------------------------------------------------------------------------------------------
+
+
+def _span(choose: _Choices) -> tuple[bytes, bytes]:
+    prefix = choose.of(b"small/", b"small/1", b"fat/", b"fat/1", b"gone/", b"hot/", b"leased/", b"")
+    return prefix, model.prefix_end(prefix)
+
+
+def _key(choose: _Choices) -> bytes:
+    return choose.of(b"small/%d", b"fat/%d", b"hot/%d", b"leased/%d", b"%d", b"%d" + b"k" * 4000)
+
+
+def _range(choose: _Choices) -> Callable[[], Range]:
+    (start, end), key, is_one = _span(choose), _key(choose), choose.of(False, False, True)
+    options = (choose.of(0, 1, 20_000), choose.of(0, 0, 1, 2, 3), choose.of(False, True), choose.of(False, False, True))
+    order = (choose.of(False, True), choose.of(SortBy.KEY, *SortBy))
+    return lambda: Range(*((choose.filled(key), None) if is_one else (start, end)), *options, *order)
+
+
+def _put(choose: _Choices) -> Callable[[], Put]:
+    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE)
+    prev = choose.of(False, True)
+    return lambda: Put(choose.filled(key), value, lease, prev)
+
+
+def _delete(choose: _Choices) -> Callable[[], Delete]:
+    span, key, is_one, prev = _span(choose), _key(choose), choose.of(False, True), choose.of(False, False, True)
+    return lambda: Delete(*((choose.filled(key), None) if is_one else span), prev)
+
+
+def _add(choose: _Choices) -> Callable[[], model.Add]:
+    key = _key(choose)
+    return lambda: model.Add(choose.filled(key), 1)
+
+
+def _txn(choose: _Choices) -> Txn:
+    count, depth = choose.of(1, 16, 300, 500, 1000, 300_000), choose.of(0, 0, 7)
+    if count > 1000:  # refused, but it must be decoded first
+        return Txn(success=(choose.of(Txn(), Range(b"a")),) * int(count * choose.scale))
+    parts = [choose.of(_range, _put, _delete, _add)(choose) for _ in range(2)]
+    start, end = _span(choose)
+    compare = Compare(start, choose.of(Target.NUMBER, Target.COUNT, Target.VERSION), Relation.NOT_EQUAL, -1, end)
+    txn = Txn((compare,) * choose.of(0, 0, 16), tuple(parts[at * 2 // count]() for at in range(count)))
+    if choose.of(False, False, False, True):  # each deleted range is compared with each key of the other branch
+        txn = Txn(success=(Delete(b"", b""),) * (count // 2), failure=txn.success[: count // 2])
+    for _ in range(depth):
+        txn = Txn(success=(txn,))
+    return txn
+
+
+def _access(choose: _Choices) -> model.SetAccess:
+    prefixes = tuple(b"%d" % number * 100 for number in range(choose.of(1, 32)))
+    return model.SetAccess("narrow", False, prefixes, prefixes)
+
+
+NATIVE: dict[str, Callable[[_Choices], Any]] = {
+    "Put": lambda choose: _put(choose)(),
+    "Delete": lambda choose: _delete(choose)(),
+    "Range": lambda choose: _range(choose)(),
+    "Add": lambda choose: _add(choose)(),
+    "Txn": _txn,
+    "RunCommands": lambda choose: RunCommands(
+        ROOT,
+        (Block(0, 2, (), (model.WatchedKey(0, choose.of(b"mega", b"no"), choose.of(0, -1)),) * choose.of(0, 2, 9000)),)
+        * choose.of(1, 4000, int(250_000 * choose.scale) // 9000 + 1),
+    ),
+    "Digest": lambda choose: model.Digest(*_span(choose), choose.of(1, 2, 3), model.DIGEST_RECORDS_MAX),
+    "Export": lambda choose: model.Export(limit=model.EXPORT_RECORDS_MAX),
+    "Compact": lambda choose: model.Compact(choose.of(1, 100)),
+    "GrantLease": lambda choose: model.GrantLease(1000),
+    "KeepLease": lambda choose: model.KeepLease(LEASE),
+    "RevokeLease": lambda choose: model.RevokeLease(LEASE),
+    "DescribeLease": lambda choose: model.DescribeLease(LEASE, keys=True),
+    "RaiseVersion": lambda choose: model.RaiseVersion(1),
+    "SetAccess": _access,
+    "RemoveAccess": lambda choose: model.RemoveAccess("narrow"),
+    "AddSecret": lambda choose: model.AddSecret("narrow", bytes(32), 1000),
+    "EndSecret": lambda choose: model.EndSecret("narrow", 1),
+    **{
+        kind.__name__: lambda choose, kind=kind: kind()
+        for kind in (
+            *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
+            *(model.ExpireLeases, model.ListLeases, model.ListAccess),
+        )
+    },
+}
+
+
+# --- the records at the start -----------------------------------------------------------------------------------------
+
+
+def first_entries(scale: float) -> Iterator[list[Any]]:
+    """Yield the requests of the entries that fill the store."""
+
+    def puts(prefix: bytes, count: int, value: bytes = b"1", lease: int = 0) -> Iterator[list[Any]]:
+        step = max(1, min(1000, _MEGA // len(value)))
+        for start in range(0, count, step):
+            numbers = range(start, min(count, start + step))
+            yield [Txn(success=tuple(Put(prefix + b"%d" % number, value, lease) for number in numbers))]
+
+    def run(*commands: Command) -> list[Any]:
+        return [RunCommands(ROOT, (Block(0, 2, commands),))]
+
+    def scaled(count: int) -> int:
+        return max(1, int(count * scale))
+
+    hot = Txn(success=tuple(Put(b"hot/%d" % number, b"1") for number in range(1000)))
+    yield [hot] * 50  # revisions 1 to 3 are in the middle of a large entry
+    yield [model.GrantLease(1000, LEASE)]
+    yield from puts(b"small/", scaled(110_000))
+    yield from puts(b"fat/", scaled(70), b"v" * _MEGA)
+    yield from puts(b"leased/", scaled(model.LEASE_KEYS_MAX - 1000), lease=LEASE)
+    for _ in range(3):
+        yield from puts(b"gone/", scaled(20_000))
+        yield [Delete(b"gone/", b"gone0")]
+    chance = Random(1)
+    yield run((b"SET", b"mega", chance.randbytes(_MEGA)), (b"SET", b"digits", b"0." + b"1" * 400_000))
+    yield run((b"SET", b"letters", chance.randbytes(11_000)), _fill("set", b"sparse", 0, 90))
+    yield run((b"DEL", b"sparse"), (b"PFADD", b"sparse", *[b"%d" % n for n in range(90)]))
+    yield run((b"PFADD", b"dense", *[b"%d" % n for n in range(9000)]))
+    for start in range(0, scaled(30_000), 1000):
+        yield run(*[(b"SET", b"k%d" % n, b"%d" % n, b"PX", b"999999999") for n in range(start, start + 1000)])
+    for kind in _TABLES[:-1]:
+        yield run(_fill(kind, kind.encode() + b"small", 0, 60))
+        for start in range(0, scaled(60_000), 3000):
+            yield run(_fill(kind, kind.encode() + b"large", start, start + 3000))
+        for start in range(scaled(12)):
+            yield run(_fill(kind, kind.encode() + b"fat", start, start + 1, b"m" * 900_000))
+    for key, count, fields in ((b"streamsmall", 10, 1), (b"streamlarge", scaled(30_000), 1), (b"streamfat", 9, 25_000)):
+        for start in range(0, count, 1000):
+            ids = range(start + 1, min(count, start + 1000) + 1)
+            yield run(*[(b"XADD", key, b"%d-1" % n, *[b"ff"] * 2 * fields) for n in ids])
+            yield run((b"XGROUP", b"CREATE", key, b"group", b"0"))
+            yield run((b"XREADGROUP", b"GROUP", b"group", b"%d" % (start // 12_000), b"STREAMS", key, b">"))
+    yield [model.SetAccess("admin", True, admin=True, secret=bytes(32))]
