@@ -271,6 +271,9 @@ class Supervisor:
         self._write(f"export {VARIABLES[0]}={shlex.quote(self.url)}")
 
     def _write_cluster(self) -> None:
+        """Write `cluster.json`, if the cluster is born."""
+        if not self.cluster_id:
+            return
         document = {
             "cluster_id": self.cluster_id,
             "endpoints": self.endpoints,
