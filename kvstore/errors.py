@@ -141,6 +141,7 @@ UNAVAILABLE_CODES = frozenset(
         "storage_failed",  # the disk of this node is full or broken: it refuses writes and still serves local reads
         "shutting_down",
         "membership_busy",  # one membership change at a time
+        "not_a_member",  # only between nodes: one that joins is refused until it was added
         "transfer_failed",
         "timeout",  # no answer came in time
         "closed",

@@ -69,8 +69,11 @@ class Changes:
         send: Callable[[str, Message], None],
         log: Log,
         hears_within_s: float = 1.0,
+        certify: Callable[[Configuration], Configuration] = lambda changed: changed,
     ) -> None:
-        """After `hears_within_s` seconds as the leader, a node has heard every member that is alive."""
+        """After `hears_within_s` seconds as the leader, a node has heard every member that is alive. `certify` adds
+        keys and admissions to the next configuration."""
+        self._certify = certify
         self._name = name
         self._leader = leader
         self._wal = wal
@@ -156,11 +159,11 @@ class Changes:
         self._change(change, done)
 
     def identify(self, seen: dict[str, Member]) -> bool:
-        """Record the node ids and addresses that members reported. Return False if this is not possible now.
+        """Record the node ids, keys and addresses that members reported. Return False if this is not possible now.
 
         A node id shows later whether a node has lost its disk. An address changes when a node moves.
         """
-        identified = self.members.identify(seen)
+        identified = self._certify(self.members.identify(seen))
         if identified != self.members:
             if not self._leader.accepting or self._under_way():
                 return False
@@ -183,7 +186,7 @@ class Changes:
                 else:
                     done(error)
                 return
-            self._propose(changed, done)
+            self._propose(self._certify(changed), done)
 
     def _propose(self, changed: Configuration, done: Done) -> None:
         described = [f"{member.name}{'' if member.voter else ' (learner)'}" for member in changed.members]

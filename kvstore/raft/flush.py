@@ -48,7 +48,7 @@ class StateFlush:
     `failed(error)` is called on the loop if a flush fails.
     """
 
-    __slots__ = ("_done", "_env", "_failed", "_lowest_needed", "_share", "_wal", "running")
+    __slots__ = ("_done", "_env", "_failed", "_first_share", "_lowest_needed", "_share", "_wal", "is_wanted", "running")
 
     def __init__(
         self,
@@ -59,18 +59,19 @@ class StateFlush:
         failed: Callable[[BaseException], None],
     ) -> None:
         self._env = env
-        self._share = first_share(config)
+        self._share = self._first_share = first_share(config)
         self._wal = wal
         self._lowest_needed = lowest_needed
         self._failed = failed
         self._done: asyncio.Event | None = None
         self.running = False
+        self.is_wanted = False  # set it to get a flush before the usual amount is reached
 
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due."""
-        if not self.running and machine.flush_due(self._share):
-            self._share = 1.0
-            self.running = True
+        if not self.running and (self.is_wanted or machine.flush_due(self._share)):
+            self._share = self._first_share if self.is_wanted else 1.0  # all nodes want it at the same entry
+            self.running, self.is_wanted = True, False
             self._env.scheduler.run_in_thread(machine.flush, self._ended)
 
     def _ended(self, index: int, error: BaseException | None) -> None:

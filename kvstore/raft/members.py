@@ -32,9 +32,29 @@ class NewerConfiguration(Exception):
     """The configuration has a format that this version does not know. A node that cannot read it cannot take part."""
 
 
+class Admission(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A leader's signature that a node got its vote in the configuration `number`. `signer` is the leader's key."""
+
+    number: int
+    signer: bytes
+    signature: bytes
+
+
+class Credential(msgspec.Struct, array_like=True, frozen=True):
+    """The public key of a member, and its chain of admissions, oldest first (`proofs.py`)."""
+
+    name: str
+    key: bytes
+    admissions: tuple[Admission, ...] = ()
+
+
 class _Stored(msgspec.Struct, array_like=True, frozen=True):
+    """Programs before version 7 ignore the last two fields."""
+
     format: int
     members: tuple[Member, ...]
+    number: int = 0
+    credentials: tuple[Credential, ...] = ()
 
 
 class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
@@ -44,9 +64,15 @@ class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The members, sorted by name."""
+    """The members, sorted by name.
+
+    `number` counts the configurations since the members' keys were first recorded; 0 before that. The changes below
+    return only members. `proofs.certified` adds the rest.
+    """
 
     members: tuple[Member, ...] = ()
+    number: int = 0
+    credentials: tuple[Credential, ...] = ()
 
     @staticmethod
     def of(members: Iterable[Member]) -> Configuration:
@@ -64,10 +90,10 @@ class Configuration(msgspec.Struct, frozen=True):
             stored = msgspec.msgpack.decode(payload, type=_Stored)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise MalformedConfiguration(str(error)) from None
-        return Configuration.of(stored.members)
+        return Configuration(Configuration.of(stored.members).members, stored.number, stored.credentials)
 
     def encode(self) -> bytes:
-        return msgspec.msgpack.encode(_Stored(CONFIGURATION_FORMAT, self.members))
+        return msgspec.msgpack.encode(_Stored(CONFIGURATION_FORMAT, self.members, self.number, self.credentials))
 
     def entry(self) -> bytes:
         """Return the log entry that puts this configuration in force."""
@@ -81,6 +107,11 @@ class Configuration(msgspec.Struct, frozen=True):
         have it now."""
         member = self.get(name)
         return member is not None and member.node_id == node_id
+
+    def credential(self, name: str, node_id: str) -> Credential | None:
+        """Return the credential of the member with this name and node id; None if there is none."""
+        found = (credential for credential in self.credentials if credential.name == name)
+        return next(found, None) if self.holds(name, node_id) else None
 
     def is_voter(self, name: str) -> bool:
         member = self.get(name)
@@ -219,3 +250,15 @@ def newest_configuration(
         if payload[0] == EntryKind.MEMBERS:
             return Configuration.decode(payload[1:]), (term, index)
     return (Configuration.decode(applied), applied_at) if applied else (Configuration.of(initial), (0, 0))
+
+
+def committed_configuration(
+    entries: Sequence[tuple[bytes, int, int]], applied: bytes, applied_at: tuple[int, int], initial: Iterable[Member]
+) -> tuple[Configuration, tuple[int, int]]:
+    """Return the newest configuration that is surely committed, like `newest_configuration`.
+
+    A leader makes a change only after the one before is committed. So of those that are not applied yet, only the last
+    is in doubt.
+    """
+    waiting = [entry for entry in entries if entry[1] > applied_at[1] and entry[0][0] == EntryKind.MEMBERS]
+    return newest_configuration(waiting[:-1], applied, applied_at, initial)

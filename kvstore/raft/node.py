@@ -24,10 +24,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from kvstore.errors import InternalError, KvError, StartupError, Unavailable
+from kvstore.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.meters import Meter
 from kvstore.model import Member, PeerStatus
 from kvstore.raft import guard as actions
+from kvstore.raft import proofs
 from kvstore.raft.alarm import Alarm
 from kvstore.raft.changes import Changes
 from kvstore.raft.config import RaftConfig, RaftStatus, role_of
@@ -39,7 +40,7 @@ from kvstore.raft.guard import Guard
 from kvstore.raft.log.opening import open_log
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration, NewerConfiguration, newest_configuration
+from kvstore.raft.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
 from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
@@ -106,6 +107,7 @@ class RaftNode:
         self._members_stale = False
         self._sole_voter = False
         self._roster: Roster
+        self._key: proofs.NodeKey | None = None  # None if this node listens for no peers
         self._identify_due = False  # members reported identities that the configuration may not hold yet
         self._was_leader = False
         self._was_term = 0
@@ -120,6 +122,8 @@ class RaftNode:
         """Recover state and log, then listen. If it raises `StartupError` or OSError, nothing stays open."""
         env, files, config = self._env, self._env.files, self.config
         files.make_dirs(f"{self._data_dir}/wal")
+        if config.listen_address:
+            self._key = proofs.NodeKey.open(files, env.chance, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
         self._state_directory.sweep()
         self.machine = self._open_machine(self._state_directory.current())
@@ -130,14 +134,17 @@ class RaftNode:
             raise
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times)
         self._flush = StateFlush(env, config, self._wal, lambda n: self._replicas.lowest_needed(n), self._fail_storage)
-        self._roster = Roster(own_identity(config, self._wal.node_id), config.members)
-        self._transport = Transport(env, self._roster.own, config.listen_address, self, self._log)
+        own = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
+        self._roster = Roster(own, config.members)
+        self._transport = Transport(env, own, config.listen_address, self, self._log)
+        self._transport.introduce, self._transport.on_refused = self._introduce, self._on_refused
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.chance, *election_s, env.clock.monotonic())
         self._build_engine()
         if config.listen_address:
             try:
+                self._check_key(self._apply_roster())  # before anybody can connect
                 await self._transport.start()
             except StartupError:
                 self._wal.close()
@@ -172,7 +179,7 @@ class RaftNode:
         heartbeat_s, timeout_s = config.heartbeat_ms / 1000, config.election_max_ms / 1000
         self._reads = ReadIndex(config.name, engine, env.chance, self._send_now, heartbeat_s, timeout_s)
         self._reads.applied(self.machine.applied_index)
-        self._changes = Changes(config.name, self, self._wal, self._send_now, self._log, timeout_s)
+        self._changes = Changes(config.name, self, self._wal, self._send_now, self._log, timeout_s, self._certify)
         send, wake = self._send_now, self._wake
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
@@ -333,7 +340,17 @@ class RaftNode:
         return refusal
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
-        return self._roster.judge(identity)
+        refusal = self._roster.judge(identity)
+        if refusal is None and self._members.get(identity.name) is None and not self._roster.remembers(identity.name):
+            return "member_unknown", "too many nodes that are not members have connected"
+        return refusal
+
+    def _introduce(self, peer: str) -> Identity:
+        return self._key.introduce(self._roster.own, peer) if self._key else self._roster.own
+
+    def _on_refused(self, peer: str, code: str) -> None:
+        if self._roster.is_removed_by(peer, code):
+            self._on_removed()
 
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
@@ -401,7 +418,16 @@ class RaftNode:
                 self._guard.dropped["malformed"] += 1
                 self._limited_log.warning("malformed message", "malformed", sender=peer, error=str(error))
                 continue
-            self._act(self._guard.receive(peer, message, now), now)
+            if peer not in self._roster.voters and not self._roster.may_say(peer, message, self.leader):
+                self._guard.dropped["not_allowed"] += 1
+                # If the peer has got its vote since it connected, its next handshake proves that.
+                why = f"{peer} has sent {type(message).__name__}, but is not known as a voter"
+                self._transport.disconnect(peer, Refused(why, code="not_voter"))
+            elif message.term > self._wal.term + 1 and message.term > messages.term_max(self._env.clock.wall_ms()):
+                self._guard.dropped["term_too_high"] += 1
+                self._limited_log.warning("a term is too high", "term_too_high", sender=peer, term=message.term)
+            else:
+                self._act(self._guard.receive(peer, message, now), now)
 
     def _act(self, todo: list[actions.Action], now: float) -> None:
         """Carry out the guard's actions, in order."""
@@ -588,11 +614,7 @@ class RaftNode:
     def _apply_members(self) -> None:
         """Find the configuration in force, and give it to all parts that need it."""
         self._members_stale, self._identify_due = False, True
-        at = self.machine.applied_term, self.machine.applied_index
-        members, at = newest_configuration(self._wal.entries, self.machine.members, at, self.config.members)
-        self._members = self._reads.members = self._changes.members = members
-        self._roster.set_members(members, at)
-        self._transport.identity = self._roster.own
+        self._members = self._reads.members = self._changes.members = members = self._apply_roster()
         self._guard.set_members(members)
         self._sole_voter = members.voters == {self.config.name}
         self._engine.set_members(members.voters, members.learners)
@@ -602,11 +624,35 @@ class RaftNode:
         self._guard.set_applied_members(self.machine.members, self.node_id)
         self._set_peers()
 
+    def _apply_roster(self) -> Configuration:
+        """Give the roster the configuration in force and the committed one. Return the one in force."""
+        machine = self.machine
+        known = self._wal.entries, machine.members, (machine.applied_term, machine.applied_index), self.config.members
+        members, at = newest_configuration(*known)
+        self._roster.set_members(members, at, *committed_configuration(*known))
+        self._transport.identity = self._roster.own
+        return members
+
+    def _check_key(self, members: Configuration) -> None:
+        credential = members.credential(self.config.name, self.node_id)
+        if credential is not None and credential.key != self._roster.own.key:
+            raise proofs.lost_key(f"{self._data_dir}/KEY")
+
+    def _certify(self, changed: Configuration) -> Configuration:
+        if self._key is None:  # the store is embedded now
+            return self._members if changed.members == self._members.members else changed
+        return proofs.certified(self._members, changed, self._roster.keys_of(changed), self._roster.own, self._key)
+
     def _applied_members(self) -> bool:
         """Note the members that were just applied. Return False if this removed the node, and no newer entry
         adds it again."""
         was_member = self._guard.was_member
         self._guard.set_applied_members(self.machine.members, self.node_id)
+        if self._guard.applied_members == self._members:  # after an older one, the roster has nothing to learn
+            self._apply_roster()
+            self._env.scheduler.call_soon(self._set_peers)  # after the answers of this turn were sent
+            # Only the state says that this entry is committed. Without a flush, a restart would forget that.
+            self._flush.is_wanted = bool(self._members.number)
         if not was_member or self._guard.was_member or self._members.holds(self.config.name, self.node_id):
             return True
         self._on_removed()
@@ -625,6 +671,14 @@ class RaftNode:
         """Return None if this node can take the snapshot that a peer offers, otherwise the reason."""
         if not self._running or self._failure is not None or self._engine.is_leader:
             return Unavailable("this node cannot take a snapshot now", code="unavailable")
+        return self._why_not_believed(peer, checkpoint)
+
+    def _why_not_believed(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
+        if not self._roster.may_lead(peer, self.leader):
+            return Refused(f"{peer} is not known as a voter, so it cannot send a snapshot", code="not_voter")
+        term_max = max(self._wal.term, messages.term_max(self._env.clock.wall_ms()))
+        if checkpoint.term > term_max or checkpoint.index > messages.SNAPSHOT_INDEX_MAX:
+            return Refused(f"no log reaches entry {checkpoint.index} of term {checkpoint.term}")
         return None
 
     def snapshot_held(self, checkpoint: Checkpoint) -> bool:
@@ -640,6 +694,9 @@ class RaftNode:
         busy = self._sync.running or self._flush.running or self._snapshots.taking
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
             finish(Unavailable("this node cannot take a snapshot now", code="unavailable"))
+            return
+        if refusal := self._why_not_believed(peer, checkpoint):  # the peer may have been removed meanwhile
+            finish(refusal)
             return
         if not self._holds(checkpoint):
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)

@@ -2,7 +2,7 @@
 
 The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
 the node and its cluster. It is written when the cluster is born (`raft/birth.py`), or at the end of the first start of
-a node that joins. `wal/` and `state/` belong to consensus. If there is a `META`, there must also be a log, because this
+a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there must also be a log: this
 node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody knows whose it is.
 """
 
@@ -33,7 +33,7 @@ ANCESTORS_MAX = 64
 # The cluster id in a directory that is being restored. No cluster has this id, so no node starts there.
 UNFINISHED = "unfinished-restore"
 # A first start may have left these before it wrote `META`. File systems make `lost+found`.
-_BEFORE_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
+_BEFORE_META = {"LOCK", "META.tmp", "KEY", "KEY.tmp", "wal", "state", "lost+found"}
 _SEGMENT = re.compile(r"[0-9]+\.wal")
 _OF_CONSENSUS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),

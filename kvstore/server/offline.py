@@ -89,7 +89,7 @@ def _check_empty(files: Files, data_dir: str) -> None:
     if set(found) <= {"META.tmp"}:  # this file has no meaning yet, and will be overwritten
         return
     meta, what = _whose(files, data_dir), " and ".join(found)
-    if meta is None or not set(found) <= {"META", "META.tmp", "state", "wal"}:
+    if meta is None or not set(found) <= {"KEY", "META", "META.tmp", "state", "wal"}:
         why = f"is not empty ({', '.join(found[:4])}): restore into a new directory"
     elif meta.cluster_id == UNFINISHED:
         why = f"has the rest of an interrupted restore: remove {what} from it, and repeat"

@@ -14,7 +14,7 @@ The TLS transports of asyncio and uvloop would not do:
 Rules
 
 - A handshake takes at most `HANDSHAKE_S`. Each listener has a limit on handshakes under way. At the limit, a new one
-  replaces the oldest.
+  replaces the oldest of the host that has most of them.
 - The protocol of a connection is made when the handshake is complete. It never sees a connection that was refused.
 - If a connection is refused, the other side is told why before it is closed.
 """
@@ -23,9 +23,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+from itertools import islice
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts
@@ -48,6 +50,17 @@ Factory = Callable[[], Above]
 Ended = Callable[[KvError | None], None]
 Refusal = Callable[[str, KvError], None]
 Room = Callable[[], int]
+_T = TypeVar("_T")
+
+
+def oldest_of_busiest_host(waiting: Mapping[_T, str]) -> _T:
+    """Return the connection that makes room for a new one. `waiting` has the `host:port` of each, oldest first.
+
+    So a host that opens connections without end pushes out only its own.
+    """
+    hosts = {connection: address.rpartition(":")[0] for connection, address in waiting.items()}
+    counts = Counter(hosts.values())
+    return max(hosts, key=lambda connection: counts[hosts[connection]])
 
 
 def _receiver(protocol: Above) -> Callable[[bytes], None]:
@@ -398,7 +411,8 @@ class Acceptor:
             plain_answer=self._plain_answer,
         )
         if len(self._under_way) >= self._room():
-            oldest = next(iter(self._under_way))
+            # The oldest few are enough to choose from. A port for clients may have thousands.
+            oldest = oldest_of_busiest_host({old: old.peer for old in islice(self._under_way, 64)})
             del self._under_way[oldest]
             oldest.refuse(Unavailable("too many connections are in their TLS handshake", code="overloaded"))
         self._under_way[stream] = None

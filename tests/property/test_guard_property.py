@@ -437,7 +437,7 @@ def test_a_message_survives_encoding(message: Message) -> None:
     try:
         assert messages.decode(messages.encode(message)) == message
     except MalformedMessage:
-        assert any(isinstance(number, int) and number >= 2**62 for number in flat(message))
+        assert any(isinstance(number, int) and number >= 2**63 for number in flat(message))
 
 
 def flat(message: Message) -> list[object]:

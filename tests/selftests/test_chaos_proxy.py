@@ -108,7 +108,7 @@ class _Taken:
 def handshake(name: str, to: str) -> bytes:
     """Return the first bytes that a real node sends."""
     identity = Identity("a cluster", name, "0123456789abcdef", "127.0.0.1:1", "127.0.0.1:2")
-    connection = Connection(cast(Any, None), identity, queue_bytes_max=32 * 1024 * 1024, dial=(to, Purpose.MESSAGES))
+    connection = Connection(cast(Any, None), lambda _: identity, queue_bytes_max=32 << 20, dial=(to, Purpose.MESSAGES))
     taken = _Taken()
     connection.connection_made(cast(Any, taken))
     return taken.data

@@ -113,6 +113,7 @@ def test_only_listed_rules_have_no_mutant() -> None:
         "D26",  # no simulated run restores a backup or recovers
         "D27",  # D11b's mutant breaks it
         "D28",  # no simulated operator loses all access keys
+        "D29",  # the fake disk replaces files atomically
     }
 
 

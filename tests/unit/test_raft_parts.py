@@ -38,8 +38,13 @@ def identity(name: str, node_id: str, address: str = "") -> Identity:
 
 def roster(*members: Member) -> Roster:
     made = Roster(identity("a", "id-a"))
-    made.set_members(Configuration.of(members), (2, 10))
+    commit(made, (2, 10), *members)
     return made
+
+
+def commit(known: Roster, at: tuple[int, int], *members: Member) -> None:
+    """Put a configuration without keys in force. `test_raft_admission.py` has those with keys."""
+    known.set_members(Configuration.of(members), at, Configuration.of(members), at)
 
 
 def test_only_a_known_name_with_another_node_id_is_refused() -> None:
@@ -62,7 +67,7 @@ def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
         assert (known.judge(msgspec.structs.replace(replaced, member_at=member_at)) is None) == is_let_in
     known.note(msgspec.structs.replace(replaced, member_at=(2, 11)))
     assert known.addresses() == {"b": "moved:1"}  # the new node must get answers
-    known.set_members(Configuration.of([Member("b", "b:2", "", "id-b", True)]), (3, 12))
+    commit(known, (3, 12), Member("b", "b:2", "", "id-b", True))
     assert known.addresses() == {"b": "b:2"}  # the newer configuration does not have that address
 
 
@@ -81,9 +86,9 @@ def test_strangers_cannot_fill_the_memory() -> None:
 def test_a_node_says_where_in_the_log_it_became_a_member() -> None:
     known = roster(Member("a", "a:1", "", "id-a", True))
     assert known.own.member_at == (2, 10)
-    known.set_members(Configuration.of([Member("a", "a:1", "", "", True)]), (2, 11))
+    commit(known, (2, 11), Member("a", "a:1", "", "", True))
     assert known.own.member_at == (0, 0)  # its id is not recorded, so this may be the name of another node
-    known.set_members(Configuration.of([Member("a", "a:1", "", "id-before", True)]), (2, 12))
+    commit(known, (2, 12), Member("a", "a:1", "", "id-before", True))
     assert known.own.member_at == (0, 0)
 
 
@@ -101,7 +106,7 @@ def test_a_node_is_dialled_at_its_last_reported_address() -> None:
     known.note(identity("b", "id-b", "moved:1"))
     known.note(identity("d", "id-d"))  # not a member yet, but it gets answers
     assert known.addresses() == {"b": "moved:1", "d": "d:1"}
-    known.set_members(Configuration.of([Member("b", "new:1", "", "id-new", False)]), (2, 11))
+    commit(known, (2, 11), Member("b", "new:1", "", "id-new", False))
     assert known.addresses()["b"] == "new:1"  # the other address came from another node
 
 

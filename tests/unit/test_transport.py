@@ -15,6 +15,7 @@ from kvstore.raft.wire import connection as connection_module
 from kvstore.raft.wire.connection import Connection, Identity, Purpose
 from kvstore.raft.wire.transport import START_S, Transport
 from kvstore.system.env import Environment, SystemFiles
+from kvstore.system.tls import oldest_of_busiest_host
 from tests.fakes.network import FakeNetwork, VirtualTime, run
 
 FRAME_BYTES_MAX = 64 * 1024
@@ -416,6 +417,21 @@ def test_the_number_of_connected_strangers_is_bounded(world: World, pair: tuple[
     world.time.advance(1)
     assert not late.is_closed
     assert first.transport.connected("n2")
+
+
+def test_silent_connections_make_room_for_a_member(world: World) -> None:
+    world.add("n1")
+    for _ in range(80):
+        Stranger(world, "n1", b"")
+    world.time.advance(0.5)
+    world.add("n2")
+    began_s = world.time.now_s
+    world.join_all()
+    assert world.time.now_s - began_s < 1.0
+
+
+def test_a_host_with_many_connections_pushes_out_only_its_own() -> None:
+    assert oldest_of_busiest_host({"member": "10.0.0.1:1", "first": "::9:1", "second": "::9:2"}) == "first"
 
 
 def test_random_bytes_never_raise(world: World) -> None:

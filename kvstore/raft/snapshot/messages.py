@@ -46,7 +46,7 @@ class Offer(Struct, array_like=True, frozen=True, tag=1):
 
     id: str
     index: _Count
-    term: _Count
+    term: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     members: bytes
     files: tuple[FileInfo, ...]
 

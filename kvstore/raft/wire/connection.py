@@ -34,6 +34,7 @@ import msgspec
 
 from kvstore.codec import oversized
 from kvstore.errors import CODES, KvError, Refused, Unavailable, error_for
+from kvstore.raft.members import Admission
 from kvstore.system.certificates import names_of
 
 PROTOCOL_VERSION = 1
@@ -43,7 +44,7 @@ UNBORN = "unborn-"
 
 # The leader's largest append is 4 MiB, or one entry of about 1.6 MiB. No correct frame is twice as large.
 FRAME_BYTES_MAX = 8 * 1024 * 1024
-# For names, ids and a cluster id. They need far less.
+# For names, ids and addresses, and for a chain of admissions.
 HANDSHAKE_BYTES_MAX = 4 * 1024
 HANDSHAKE_TICKS_MAX = 5
 # A living peer is heard every second. A busy loop may lose three signs of life before the peer counts as gone.
@@ -88,6 +89,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
       own log and state do not say so.
     - `version`: the version that its state machine understands.
     - `founders`: the node ids from which its cluster was born. Empty if this node was not a founder.
+    - `key`, `signature`, `admissions`: its public key, and its proofs (`proofs.py`). Empty before version 7.
     """
 
     cluster_id: str
@@ -98,6 +100,9 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     member_at: tuple[int, int] = (0, 0)
     version: int = 1
     founders: tuple[str, ...] = ()
+    key: bytes = b""
+    signature: bytes = b""
+    admissions: tuple[Admission, ...] = ()
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -152,6 +157,7 @@ class Connection(asyncio.Protocol):
 
     - `peer`: the other side's name. `peer_identity`: its identity, once `was_open`.
     - `certified_names`: the names in the certificate of the other side. None if the connection is not encrypted.
+    - `introduced`: the identity that this side has sent. `was_refused`: the other side has sent REFUSE.
     - `receive(peer, body)`: gets every body; set by the owner.
     """
 
@@ -162,7 +168,7 @@ class Connection(asyncio.Protocol):
         "_frame_bytes_max",
         "_handshake_ticks",
         "_heard",
-        "_identity",
+        "_introduce",
         "_is_closed",
         "_is_reading",
         "_low_mark_bytes",
@@ -179,34 +185,38 @@ class Connection(asyncio.Protocol):
         "_wrote",
         "certified_names",
         "dialled",
+        "introduced",
         "is_open",
         "peer",
         "peer_identity",
         "purpose",
         "receive",
         "was_open",
+        "was_refused",
     )
 
     def __init__(
         self,
         owner: Owner,
-        identity: Identity,
+        introduce: Callable[[str], Identity],
         *,
         queue_bytes_max: int,
         frame_bytes_max: int = FRAME_BYTES_MAX,
         dial: tuple[str, Purpose] | None = None,
     ) -> None:
-        """`dial` is the name of the node to call, and the purpose. It is None for a connection that was accepted."""
+        """`dial` is the name of the node to call, and the purpose. It is None for a connection that was accepted.
+        `introduce(peer)` returns our identity for the handshake with this node."""
         # With this size, `send` refuses only when more than half of the queue is used. That is above the low mark, so
         # `drained` always follows.
         assert queue_bytes_max >= 2 * (frame_bytes_max + _HEADER_BYTES)
         self._owner = owner
-        self._identity = identity
+        self._introduce = introduce
+        self.introduced: Identity | None = None
         self.dialled = dial is not None
         self.peer, self.purpose = dial if dial else ("", Purpose.MESSAGES)
         self.peer_identity: Identity | None = None
         self.certified_names: frozenset[str] | None = None
-        self.is_open = self.was_open = False
+        self.is_open = self.was_open = self.was_refused = False
         self.receive: Callable[[str, bytes], None] = _nobody_listens
         self._stream: asyncio.Transport | None = None
         self._error: KvError | None = None
@@ -227,6 +237,12 @@ class Connection(asyncio.Protocol):
         self._heard = self._wrote = False
         self._handshake_ticks = self._silent_ticks = self._stuck_ticks = 0
         self._taken_bytes = 0
+
+    @property
+    def source(self) -> str:
+        """The `host:port` of the other side; empty if it is not known."""
+        address = self._stream.get_extra_info("peername") if self._stream is not None else None
+        return f"{address[0]}:{address[1]}" if address else ""
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -386,7 +402,8 @@ class Connection(asyncio.Protocol):
     # --- handshake ----------------------------------------------------------------------------------------------------
 
     def _greet(self, kind: _Kind) -> None:
-        hello = Hello(self._identity, self.peer, self.purpose)
+        self.introduced = self._introduce(self.peer)
+        hello = Hello(self.introduced, self.peer, self.purpose)
         self._write(kind, _PREFIX.pack(MAGIC, PROTOCOL_VERSION) + _encoder.encode(hello))
 
     def _control(self, kind: int, body: bytes) -> None:
@@ -394,6 +411,7 @@ class Connection(asyncio.Protocol):
         if kind == _Kind.REFUSE:
             refusal = self._decode(_refusal_decoder, body)
             if refusal is not None:
+                self.was_refused = True
                 # Counters are kept by code, so a stranger must not be able to invent new codes.
                 self._end(error_for(refusal.code if refusal.code in CODES else "invalid_request", refusal.message))
                 assert self._stream is not None

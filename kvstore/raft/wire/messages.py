@@ -13,7 +13,20 @@ from typing import Any, Union
 import msgspec
 from msgspec import Struct
 
-NUMBER_MAX = 1 << 62  # at a million entries a second, an index reaches this after 146,000 years
+NUMBER_MAX = 1 << 63
+# The id of a session or a lease has 47 bits for an index. Only a snapshot lets the index jump. It must leave
+# enough indexes for 55 years, at 10,000 entries a second.
+SNAPSHOT_INDEX_MAX = (1 << 47) - (1 << 44)
+
+
+def term_max(wall_ms: int) -> int:
+    """Return the highest term to which a node jumps at this time, in milliseconds since 1970.
+
+    Each election needs a higher term, so the terms must never run out. A fixed limit could be reached with one message.
+    This one rises by a million each second, and reaches `NUMBER_MAX` after 146,000 years. It is the same on all nodes,
+    so a node that is far behind catches up in one step. It begins above all terms that earlier programs accepted.
+    """
+    return (1 << 62) + 1000 * wall_ms
 
 
 class MalformedMessage(Exception):

@@ -13,6 +13,7 @@ Rules:
 - The handler is called on the event loop, never inside one of its own calls. The exception is `accept`.
 - Refusals are counted by code in `refused`, and logged now and then (`RateLimitedLog`).
 - At each handshake, in both directions, the handler decides whether the other node may connect.
+- There is always room for a new connection. If too many have not finished their handshake, an old one of them ends.
 
 Streams (`open_stream`, `accept_streams`) are further connections between the same nodes. Both sides can send on them.
 Snapshots, and requests that are passed on for clients, use them. So they do not delay messages.
@@ -46,7 +47,7 @@ from kvstore.raft.wire.connection import (
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.tls import connect, listen
+from kvstore.system.tls import connect, listen, oldest_of_busiest_host
 
 __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]
 
@@ -72,8 +73,7 @@ class TransportHandler(Protocol):
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         """Return None if this node may talk with us, otherwise (error code, message).
 
-        The codes are `member_unknown` and `node_identity_changed`. Called for nodes that we dialled and for nodes that
-        dialled us. It may call `set_peers`.
+        Called for nodes that we dialled and for nodes that dialled us. It may call `set_peers`.
         """
 
     def judge(self, identity: Identity) -> tuple[str, str] | None:
@@ -133,6 +133,11 @@ class Transport:
 
     `refused` counts refusals by error code, in both directions. `dropped` counts open connections that ended without
     being closed, also by code: `timeout` if the other side was silent, `overloaded` if it read nothing, and others.
+
+    These callbacks may be replaced:
+
+    - `introduce(peer)` returns the identity for a handshake with this peer.
+    - `on_refused(peer, code)` is called if a peer refuses the identity that this node still has.
     """
 
     def __init__(
@@ -148,6 +153,8 @@ class Transport:
     ) -> None:
         self._env = env
         self.identity = identity
+        self.introduce: Callable[[str], Identity] = lambda _peer: self.identity
+        self.on_refused: Callable[[str, str], None] = lambda _peer, _code: None
         self._listen_address = listen_address
         self._handler = handler
         self._log = RateLimitedLog(log, env.clock)
@@ -163,7 +170,7 @@ class Transport:
         self._stream_acceptors: dict[Purpose, Callable[[str], StreamHandler]] = {}
         # Every connection that is not closed yet, even before its handshake. Each gets the ticks.
         self._connections: dict[Connection, None] = {}
-        self._strangers = 0
+        self._strangers: dict[Connection, None] = {}  # accepted, and before their handshake; oldest first
         self._is_flush_due = False
         self.refused: Counter[str] = Counter()
         self.dropped: Counter[str] = Counter()
@@ -236,7 +243,14 @@ class Transport:
                 assert connection.peer_identity is not None
                 refusal = self._handler.judge(connection.peer_identity)
                 if refusal is not None:
-                    connection.abort(error_for(*refusal))
+                    # A relay still gets the answer to the request that has removed it.
+                    (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(error_for(*refusal))
+
+    def disconnect(self, peer: str, error: KvError) -> None:
+        """End the connection on which a peer sends its messages. The peer dials again, and says anew who it is."""
+        connection = self._accepted.get((peer, Purpose.MESSAGES))
+        if connection is not None:
+            connection.abort(error)
 
     def connected(self, peer: str) -> bool:
         """Return whether `send` to this peer works, except for a full queue."""
@@ -274,7 +288,7 @@ class Transport:
     def _connection(self, dial: tuple[str, Purpose] | None) -> Connection:
         connection = Connection(
             self,
-            self.identity,
+            self.introduce,
             queue_bytes_max=self._queue_bytes_max,
             frame_bytes_max=self._frame_bytes_max,
             dial=dial,
@@ -344,11 +358,15 @@ class Transport:
     # --- connections call these ---------------------------------------------------------------------------------------
 
     def _accept(self) -> asyncio.Protocol:
-        if self._strangers >= STRANGERS_MAX or self._is_stopped:
-            self._count_refusal("", Unavailable("too many connections without a handshake"))
+        if self._is_stopped:
             return _Closed()
-        self._strangers += 1
-        return self._connection(None)
+        if len(self._strangers) >= STRANGERS_MAX:
+            oldest = oldest_of_busiest_host({stranger: stranger.source for stranger in self._strangers})
+            del self._strangers[oldest]
+            oldest.abort(Unavailable("too many connections without a handshake"))
+        connection = self._connection(None)
+        self._strangers[connection] = None
+        return connection
 
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
         us, them = self.identity, hello.identity
@@ -372,7 +390,7 @@ class Transport:
     def opened(self, connection: Connection) -> None:
         peer, purpose = connection.peer, connection.purpose
         if not connection.dialled:
-            self._strangers -= 1
+            del self._strangers[connection]
             older = self._accepted.get((peer, purpose))
             self._accepted[peer, purpose] = connection
             if older is not None:
@@ -429,8 +447,7 @@ class Transport:
         del self._connections[connection]
         peer = connection.peer
         was_open = connection.was_open
-        if not connection.dialled and not was_open:
-            self._strangers -= 1
+        self._strangers.pop(connection, None)
         if self._accepted.get((peer, connection.purpose)) is connection:
             del self._accepted[peer, connection.purpose]
         handler = self._streams.pop(connection, None)
@@ -443,8 +460,16 @@ class Transport:
             self._count_end(connection, error, was_open)
             if link is not None and was_open:
                 self._handler.peer_down(peer)
+            elif link is not None and self._was_refused_by_peer(connection):
+                self.on_refused(peer, error.code)
         if handler is not None:
             handler.closed(error)
+
+    def _was_refused_by_peer(self, connection: Connection) -> bool:
+        """Return whether the node that we dialled has refused us, and our place in the log is still the same."""
+        names, said = connection.certified_names, connection.introduced
+        is_the_peer = names is None or connection.peer in names
+        return connection.was_refused and is_the_peer and said is not None and said.member_at == self.identity.member_at
 
     # --- counting and logging -----------------------------------------------------------------------------------------
 
@@ -463,7 +488,8 @@ class Transport:
 
     def _count_refusal(self, peer: str, error: KvError) -> None:
         self.refused[error.code] += 1
-        self._log_seldom("a peer connection was refused", peer, error)
+        if error.code != "not_a_member":  # each node that joins is refused for a moment
+            self._log_seldom("a peer connection was refused", peer, error)
 
     def _log_seldom(self, event: str, peer: str, error: KvError) -> None:
         is_early = self._env.clock.monotonic() - self._created_at < START_S

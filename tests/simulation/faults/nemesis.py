@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import KvError
 from tests.simulation.faults.empty_disks import EmptyDisks
+from tests.simulation.faults.intruders import Intruders
 from tests.simulation.faults.rare import RARE_FAULTS, RareFaults
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ FAULTS: dict[str, float] = {
     "join and leave": 2,
     "replace": 1,
     "empty disks": 1,
+    "intruder": 2,
     **RARE_FAULTS,
 }
 # Each run must have four kinds of fault that really happened (`campaign.py`). Some wait for an event that may not come,
@@ -88,6 +90,7 @@ class Nemesis(EmptyDisks, RareFaults):
             kind: getattr(self, "_" + kind.replace(" ", "_")) for kind in FAULTS
         }
         self._weights = [FAULTS[kind] for kind in self.kinds]
+        self._intruders = Intruders(world, chance)
         self._ends_at_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._kept: dict[tuple[str, str], list[bytes]] = {}
@@ -301,6 +304,7 @@ class Nemesis(EmptyDisks, RareFaults):
         node = machine.node
         if node is not None:
             self.booted_rare(machine)
+            self._intruders.booted(machine)
         if "duplicate" not in self.kinds or node is None:
             return
         raft, receiver = node.raft, machine.name
@@ -563,6 +567,14 @@ class Nemesis(EmptyDisks, RareFaults):
         self._struck("stall")
 
     # --- the cluster --------------------------------------------------------------------------------------------------
+
+    def _intruder(self) -> bool:
+        victim = self._victim()
+        if victim is None or victim.process is None:
+            return False
+        self._tell("intruders", name=victim.name)
+        victim.process.run(self._intruders.attack, victim)
+        return True
 
     def _hand_over(self) -> bool:
         up = self._up()

@@ -97,7 +97,7 @@ UNREADABLE: tuple[bytes, ...] = (
             [1, 1, 1, 1],
             [2, 1, 1, True, "more"],
             [2, 1, -1, True],
-            [2, 1, 1 << 62, True],
+            [2, 1, 1 << 63, True],
             [2, 1 << 63, 1, True],
             [3, 1.5, 1, 1, False],
             [4, None],

@@ -153,19 +153,15 @@ def test_fault_15_ours_installs_no_snapshot_older_than_its_commits() -> None:
 
 def test_fault_15_ours_replaces_a_conflicting_log() -> None:
     cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster.start("a", "b")
+    cluster.lead("b")
     leader = cluster.lead("a")
-    cluster.crash("c")
-    cluster.files["c"].remove_tree("/data")
     cluster.prepare_log("c", [(NOOP, 1, 0), *[(data("lost"), index, 1) for index in range(2, 40)]])
     for number in range(60):
         cluster.propose(leader, number)
     cluster.time.advance(0.5)
     leader.machine.flush()
     cluster.wal("a").drop_before(leader.machine.applied_index, 0)
-    for member in ("a", "b"):  # nobody knows c by its old disk any more
-        cluster.nodes[member]._members = configuration("abc")
-        cluster.nodes[member]._roster.set_members(configuration("abc"), (1, 1))
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)
     assert cluster.wal("c").first_index > 40

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from tests.simulation.faults.mutants import (
     of_access,
+    of_admission,
     of_birth,
     of_commands,
     of_elections,
@@ -37,6 +38,7 @@ _ALL = [
     for part in (
         of_messages,
         of_elections,
+        of_admission,
         of_reads,
         of_seams,
         of_the_log,

@@ -8,6 +8,7 @@ from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
 from kvstore.raft.members import Configuration
 from kvstore.raft.node import RaftNode
+from kvstore.raft.roster import Roster
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()
@@ -149,3 +150,4 @@ def leader_removes_itself(patches: Patches) -> None:
 def removed_node_is_not_told(patches: Patches) -> None:
     """A removed node asks for pre-votes, and nobody tells it that it was removed."""
     patches.rewrite(Guard, "_pre_vote", ("granted, removed))]", "granted, False))]"))
+    patches.replace(Roster, "is_removed_by", lambda _self, _peer, _code: False)
