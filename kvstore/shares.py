@@ -38,7 +38,8 @@ class Usage:
         """Return whether the caller may take `more` of a pool of the size `limit`."""
         if caller == ADMINS:
             return self.total + more <= limit
-        return self._held.get(caller, 0) + more <= limit * 7 // 8 - self.total
+        left_free = limit * 7 // 8 - self.total - more
+        return self._held.get(caller, 0) + more <= left_free + 1  # of an odd number, it gets the larger half
 
     def add(self, caller: Caller, more: int = 1) -> None:
         """Note that the caller has taken `more`. If that is negative, it has given something back."""

@@ -33,6 +33,8 @@ _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
 # A client that waits no longer than this gives up soon after. So the last attempt gets only the time that is left.
 _SHORT_S = TIMEOUT_S - 1
 _GIVE_BACK_EVERY_S = 1.0
+# The memory for a key that a client waits for, with its task and its watch.
+_WATCH_BYTES = 8 * 1024
 _TAKES = frozenset({b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMAX", b"BZMPOP"})
 
 
@@ -208,6 +210,10 @@ def run_blocking(connection: Connection, args: Command) -> bytes | None:
     waits = find(args).waits
     assert waits is not None, "only such commands come here"
     timeout_s = waits(args)
+    if timeout_s is not None:
+        size_bytes = _WATCH_BYTES * len(awaited(args))
+        connection.check_memory(size_bytes)
+        connection.running_bytes += size_bytes
     if timeout_s is None:
         connection.run(args, lambda reply, _: reply, writes=find(args).writes)
     elif args[0].upper() == b"XREAD" and b"$" in _ids(args):

@@ -27,9 +27,11 @@ _OK = b"+OK\r\n"
 async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
     """Use the rights of an access key from now on. Raises `CommandError(WRONGPASS)` or `KvError`."""
     try:
-        store = await connection.gateway.authenticate(name.decode(), secret.decode())
+        store = await connection.gateway.authenticate(name.decode(), secret.decode(), connection.host)
     except (UnicodeDecodeError, ValueError, Refused):
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.") from None
+    if not connection.gateway.has_place(connection, store):
+        raise CommandError("ERR max number of clients reached")
     connection.admit(store, name.decode())
 
 
@@ -270,7 +272,7 @@ def _set_info(connection: Connection, args: Command) -> str:
 
 
 def _set_no_evict(connection: Connection, args: Command) -> str:
-    """Do nothing: no client is closed because the memory is full."""
+    """Do nothing: a client cannot keep more than its share of the memory."""
     if args[0].upper() not in (b"ON", b"OFF"):
         raise syntax_error()
     return "OK"

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+import time
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -16,10 +18,12 @@ import msgspec
 from kvstore.client.client import Client
 from kvstore.errors import KvError
 from kvstore.gateway.handlers import handler
+from kvstore.gateway.matching import CHANNEL_BYTES_MAX, check_patterns, fitting, weight_of
 from kvstore.gateway.requests import Command
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.patterns import pattern
+from kvstore.shares import Caller, Usage
 
 if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
@@ -30,6 +34,12 @@ _RETRY_S = 0.1
 # If the store has confirmed that a client may read messages, the gateway does not ask again for this time. So
 # subscriptions that the client has sent together begin at the same moment.
 _MAY_SUBSCRIBE_S = 1.0
+# Each message is tried on all patterns. This is the sum of their weights: `user:7:*` has 1, and `*:expired` has 9.
+PATTERNS_WEIGHT_MAX = 50_000
+# After matching for this time, the gateway does other work.
+_SLICE_S = 0.005
+# The memory of a subscription without its name. A compiled pattern takes up to 32 bytes for each of its own.
+_SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
 
 
 class Channels:
@@ -40,6 +50,11 @@ class Channels:
         self._record = root + MESSAGES
         self.channels: dict[bytes, dict[Connection, None]] = {}
         self.patterns: dict[bytes, dict[Connection, None]] = {}
+        self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # None: no message has needed it yet
+        self._weights = Usage()
+        self._payers: dict[bytes, Caller] = {}  # by pattern: who has subscribed to it first
+        self._matching = asyncio.Lock()
+        self._matched_s = 0.0  # since the last pause
         self._task: asyncio.Task[None] | None = None
         self.subscribing: set[asyncio.Future[None]] = set()
         """One future for each SUBSCRIBE that waits for the store. Its client may have sent further ones."""
@@ -56,25 +71,59 @@ class Channels:
             if self.is_starting:
                 self._task = asyncio.get_running_loop().create_task(self._receive(revision + 1))
 
+    def check_room(self, connection: Connection, names: set[bytes], *, is_pattern: bool) -> None:
+        """Raise `CommandError` if the client may not have these further subscriptions."""
+        connection.check_memory(sum(_size_of(name, is_pattern) for name in names))
+        if is_pattern:
+            for name in names:
+                check_patterns([name])
+            weight = sum(weight_of(name) for name in names if name not in self.patterns)
+            if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.caller, weight):
+                raise CommandError("ERR this access key has too many patterns here; use fewer, or shorter ones")
+
     def subscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> None:
-        (connection.patterns if is_pattern else connection.channels).add(name)
+        own = connection.patterns if is_pattern else connection.channels
+        if name not in own:
+            own.add(name)
+            connection.subscribed_bytes += _size_of(name, is_pattern)
+        if is_pattern and name not in self.patterns:
+            self._compiled[name], self._payers[name] = None, connection.store.caller
+            self._weights.add(connection.store.caller, weight_of(name))
         (self.patterns if is_pattern else self.channels).setdefault(name, {})[connection] = None
 
     def unsubscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> None:
-        (connection.patterns if is_pattern else connection.channels).discard(name)
+        own = connection.patterns if is_pattern else connection.channels
+        if name in own:
+            own.remove(name)
+            connection.subscribed_bytes -= _size_of(name, is_pattern)
         known = self.patterns if is_pattern else self.channels
         subscribers = known.get(name, {})
         subscribers.pop(connection, None)
-        if not subscribers:
-            known.pop(name, None)
+        if not subscribers and known.pop(name, None) is not None and is_pattern:
+            del self._compiled[name]
+            self._weights.add(self._payers.pop(name), -weight_of(name))
         if not self.channels and not self.patterns and self._task is not None:
             self._task.cancel()
             self._task = None
 
-    def receivers(self, channel: bytes) -> int:
-        """Return how many clients of this gateway get a message on this channel."""
-        count = len(self.channels.get(channel, ()))
-        return count + sum(len(found) for name, found in self.patterns.items() if pattern(name).fullmatch(channel))
+    async def patterns_for(self, channel: bytes) -> list[bytes]:
+        """Return the patterns that a channel fits. If that takes long, the gateway does other work in between."""
+        if not self.patterns or len(channel) > CHANNEL_BYTES_MAX:
+            return []
+        found = []
+        async with self._matching:  # so the loop has one slice in each turn, however many clients publish
+            for name, compiled in tuple(self._compiled.items()):
+                began = time.monotonic()
+                regex = compiled or pattern(name)
+                if compiled is None and name in self._compiled:
+                    self._compiled[name] = regex
+                if regex.fullmatch(channel):
+                    found.append(name)
+                self._matched_s += time.monotonic() - began
+                if self._matched_s > _SLICE_S:
+                    self._matched_s = 0.0
+                    await asyncio.sleep(0)
+        return found
 
     async def _receive(self, from_revision: int) -> None:
         while True:
@@ -84,7 +133,7 @@ class Channels:
                     from_revision = event.revision + 1
                     assert event.record is not None, "the watch asks for no deletions"
                     for channel, payload in _decode(event.record.value):
-                        self._deliver(channel, payload)
+                        await self._deliver(channel, payload)
             except (KvError, msgspec.DecodeError) as failure:  # anybody may write the record
                 _log.warning("messages may be missing: %s", failure)
                 is_forgotten = isinstance(failure, KvError) and failure.code == "revision_compacted"
@@ -93,12 +142,12 @@ class Channels:
             finally:
                 await watch.close()
 
-    def _deliver(self, channel: bytes, payload: bytes) -> None:
+    async def _deliver(self, channel: bytes, payload: bytes) -> None:
         for connection in tuple(self.channels.get(channel, ())):
             connection.push(_message(connection, [b"message", channel, payload]))
-        for name, subscribers in tuple(self.patterns.items()):
-            if pattern(name).fullmatch(channel):
-                for connection in tuple(subscribers):
+        for name in await self.patterns_for(channel):
+            for connection in tuple(self.patterns.get(name, ())):
+                if not connection.is_closing:  # with many patterns, it may have got too much by now
                     connection.push(_message(connection, [b"pmessage", name, channel, payload]))
 
 
@@ -106,6 +155,10 @@ def _message(connection: Connection, parts: list[object]) -> bytes:
     """Return the bytes of something that the client did not ask for just now."""
     encoded = connection.encode(parts)
     return b">" + encoded[1:] if connection.protocol == 3 else encoded
+
+
+def _size_of(name: bytes, is_pattern: bool) -> int:
+    return _SUBSCRIPTION_BYTES + len(name) * (_COMPILED_BYTES if is_pattern else 1)
 
 
 def _count(connection: Connection) -> int:
@@ -119,6 +172,7 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
     channels, verb = connection.gateway.channels, args[0].lower()
     is_pattern = verb == b"psubscribe"
     new = set(args[1:]) - (connection.patterns if is_pattern else connection.channels)
+    channels.check_room(connection, new, is_pattern=is_pattern)
     replies = []
     for name in args[1:]:
         channels.subscribe(connection, name, is_pattern=is_pattern)
@@ -170,8 +224,17 @@ def publish(connection: Connection, args: Command) -> None:
     """Returns how many clients of this gateway get the message, as each node of a Redis cluster does."""
     channels = connection.gateway.channels
 
-    def sent(reply: bytes, _revision: int) -> bytes:
-        return b":%d\r\n" % channels.receivers(args[1]) if reply[:1] == b":" else reply
+    async def count() -> bytes:
+        subscribers = [channels.patterns.get(name, ()) for name in await channels.patterns_for(args[1])]
+        return b":%d\r\n" % sum(map(len, [channels.channels.get(args[1], ()), *subscribers]))
+
+    def sent(reply: bytes, _revision: int) -> bytes | None:
+        if reply[:1] != b":":
+            return reply
+        if not channels.patterns:
+            return b":%d\r\n" % len(channels.channels.get(args[1], ()))
+        connection.work(count())
+        return None
 
     async def run() -> None:
         if channels.subscribing:
@@ -190,8 +253,7 @@ def publish(connection: Connection, args: Command) -> None:
 def pubsub(connection: Connection, args: Command) -> bytes:
     channels, what = connection.gateway.channels, args[1].upper()
     if what == b"CHANNELS" and len(args) <= 3:
-        fits = pattern(args[2] if len(args) == 3 else b"*").fullmatch
-        return connection.encode(sorted(name for name in channels.channels if fits(name)))
+        return connection.encode(sorted(fitting(args[2:] or [b"*"], channels.channels)))
     if what == b"NUMSUB":
         reply: list[object] = []
         for name in args[2:]:

@@ -3,9 +3,13 @@
 Commands that only need the store are *plain*. All plain commands that have arrived run together, as one block. Other
 commands run one at a time: `handlers.py` has them. While a command waits for its reply, those after it wait as well.
 
-Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands wait. While a client leaves
-`UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
+Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands or `QUEUE_BYTES_MAX` wait. While a client
+leaves `UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
 subscribed to more than it can read.
+
+All that a connection holds counts in the share of its access key. If it grows beyond that share, it is closed. A
+client that has not logged in is a *stranger*. It is not read while one of its commands waits, and it may send only
+small ones.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from typing import TYPE_CHECKING, cast
 from kvstore.errors import KvError
 from kvstore.gateway.handlers import HANDLERS
 from kvstore.gateway.replies import Unwanted
-from kvstore.gateway.requests import Command, Requests
+from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Requests, size_of
 from kvstore.gateway.steps import Job
 from kvstore.gateway.store import (
     INTERNAL_ERROR,
@@ -30,6 +34,7 @@ from kvstore.gateway.store import (
     Answered,
     Store,
     error_reply,
+    loading,
     refusal,
 )
 from kvstore.gateway.transactions import Transaction
@@ -40,6 +45,7 @@ from kvstore.redis.keys import database_number
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import encode, error
 from kvstore.redis.run import find_public
+from kvstore.shares import Caller, Usage
 
 if TYPE_CHECKING:
     from kvstore.gateway.gateway import Gateway
@@ -47,7 +53,17 @@ if TYPE_CHECKING:
 _log = logging.getLogger("kvstore")
 # Programs send pipelines of some thousand commands, and read the replies only afterwards.
 QUEUE_MAX = 10_000
+QUEUE_BYTES_MAX = 64 * 1024 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
+# The memory of all connections that have logged in. The share of one access key has room for the largest reply.
+MEMORY_BYTES_MAX = 1024 * 1024 * 1024
+# The memory of all strangers. A client may send further commands right after AUTH, and one read takes up to 256 KiB.
+STRANGERS_BYTES_MAX = 32 * 1024 * 1024
+_STRANGER_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
+# Each connection may hold this much, even if a pool is used up. It is enough to log in, and for most commands.
+_GRANTED_BYTES = 4 * 1024
+# After this many commands that need no store, or as many KiB of their replies, other clients get their turn.
+_AT_ONCE_MAX = 256
 # Commands and bytes of one block. So a long pipeline does not hold up the commands of others.
 _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
@@ -77,7 +93,7 @@ class Connection(asyncio.Protocol):
         self.cancel_wait: Callable[[str], object] | None = None
         """Ends the waiting of a blocking command. Its argument says why: `timeout`, `error`, or empty if the client is
         gone."""
-        self.peer = ""
+        self.peer = self.host = ""
         self.local_address = ""
         self.opened_at = self.used_at = gateway.now()
         self.last_command = b""
@@ -85,8 +101,13 @@ class Connection(asyncio.Protocol):
         self.until = 0.0
         """When the client has to get the next reply, in the time of the loop."""
         self.has_run = False
-        """True if a command has run that the client has sent together with the next one."""
-        self._is_refused = False  # the client has got `LOADING`, and will send again what is still in the queue
+        """True if a command of this connection may have changed something."""
+        self._may_write = False  # true if the commands that run now may change something
+        self._is_refused = False  # the client has got `LOADING`, and will send everything again
+        self.running_bytes = self.watched_bytes = self.subscribed_bytes = 0
+        """The memory for the commands that run now, for `watched`, and for the subscriptions."""
+        self._queued_bytes = self._counted_bytes = 0
+        self._has_place = False
         self.is_closing = False
         self._plain: dict[bytes, bool] = {}  # empty until the client may use the store
         self._requests = Requests()
@@ -106,6 +127,7 @@ class Connection(asyncio.Protocol):
             f"{address[0]}:{address[1]}" if address else ""
             for address in (transport.get_extra_info("peername"), transport.get_extra_info("sockname"))
         )
+        self.host = self.peer.rpartition(":")[0]
         why_not = self.gateway.opened(self)
         if why_not:
             self._write(error(why_not))
@@ -118,15 +140,17 @@ class Connection(asyncio.Protocol):
         if self.cancel_wait is not None:
             self.cancel_wait("")
         self.gateway.lost(self)
+        self._leave_pools()
 
     def data_received(self, data: bytes) -> None:
         if self.is_closing:
             return
         is_idle = not self.is_busy and not self._queue
-        self._queue.extend(self._requests.feed(data))
+        commands = self._requests.feed(data)
+        self._queue.extend(commands)
+        self._queued_bytes += sum(map(size_of, commands))
         self.used_at = self.gateway.now()
         if is_idle:
-            self.has_run = self._is_refused = False
             self._advance()
         self._update_reading()
 
@@ -159,7 +183,11 @@ class Connection(asyncio.Protocol):
 
     def admit(self, store: Store, user: str) -> None:
         """Let the client use the store, with the rights of `user`."""
+        self._leave_pools()
         self._store = store
+        if self._transport is not None:
+            self._has_place = True
+            self.gateway.places.add(store.caller)
         self.user = user
         self.may_subscribe_until = 0.0
         self._plain = self.gateway.plain
@@ -169,7 +197,7 @@ class Connection(asyncio.Protocol):
         self.is_busy = False
         if self.is_closing:
             return
-        self.has_run = self.has_run or not reply.startswith(LOADING)
+        self.note(reply)
         self._out.append(reply)
         self._advance()
         self._update_reading()
@@ -184,11 +212,13 @@ class Connection(asyncio.Protocol):
         """Send a message between the replies."""
         if self.later is not None:
             self.later.append(message)
+            self.running_bytes += len(message)
         elif not self.is_closing:
             self._send_replies()
             self._write(message)
             if self._has_too_much_unread():
                 self.abort()
+        self._count_memory()
 
     def run(self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool) -> None:
         """Run one command on the store. `then` gets its reply, and the revision at which it was given. It returns the
@@ -212,7 +242,7 @@ class Connection(asyncio.Protocol):
             try:
                 reply = await coroutine
             except CommandError as wrong:
-                reply = error(wrong.text)
+                reply = self.told(error(wrong.text))
             except KvError as failure:
                 reply = self.told(error_reply(failure))
             except Exception:
@@ -226,14 +256,28 @@ class Connection(asyncio.Protocol):
     def told(self, failure: bytes) -> bytes:
         """Return an error of the store as this client has to get it.
 
-        After `LOADING`, clients send again everything that they sent together. They must not do that if a part of it
-        has run. If no part has run, the rest must not run either. So it gets no time, and the store refuses it.
+        After `LOADING`, clients send their whole pipeline again. The gateway cannot know where a pipeline begins or
+        ends: the network may deliver it in any pieces, with any pauses. So `LOADING` speaks for the whole connection:
+
+        - If the connection has ever changed something, the client gets another error.
+        - Otherwise nothing more runs on it, and it is closed. Commands that have begun get no time to reach the store.
         """
+        if not failure.startswith(LOADING):
+            return failure
         if self.has_run:
-            return failure.replace(LOADING, b"-ERR not run, unlike those before it:", 1)
-        if failure.startswith(LOADING):
-            self._is_refused, self.until = True, 0.0
+            return b"-ERR not run; send only this command again: " + failure.removeprefix(LOADING)
+        self._is_refused, self.until = True, 0.0
         return failure
+
+    def note(self, reply: bytes) -> None:
+        """Note the reply to the commands that run now."""
+        self.has_run = self.has_run or (self._may_write and not reply.startswith(LOADING))
+
+    def check_memory(self, more_bytes: int) -> None:
+        """Raise `CommandError` if the client's share has no room for this much."""
+        usage, limit, caller = self._pool
+        if not usage.allows(limit, caller, more_bytes):
+            raise CommandError("OOM the clients with this access key have used their share of the gateway's memory")
 
     def renew(self) -> None:
         """Give the store its whole time again for the command that runs now."""
@@ -272,6 +316,7 @@ class Connection(asyncio.Protocol):
         self.watched.clear()
         self.gateway.unsubscribe(self)
         self.database, self.protocol, self.name = 0, 2, b""
+        self._leave_pools()
         self._store, self._plain = None, {}
         self.set_replies(b"ON")
         self.gateway.greet(self)
@@ -298,29 +343,48 @@ class Connection(asyncio.Protocol):
 
     def _advance(self) -> None:
         """Run the commands that wait, until one of them has to wait for its reply."""
-        queue = self._queue
+        queue, work = self._queue, 0
         while queue and not self.is_busy and not (self._is_paused and self._has_too_much_unread()):
-            if queue[0][0] in self._plain and self.transaction is None and not self.channels and not self.patterns:
+            if self._is_refused:
+                self._out.append(_AFTER_LOADING * len(queue))
+                queue.clear()
+            elif work >= _AT_ONCE_MAX:
+                self.is_busy = True
+                asyncio.get_running_loop().call_soon(self._go_on)
+            elif queue[0][0] in self._plain and self.transaction is None and not self.channels and not self.patterns:
                 self._run_plain()
             else:
-                self._run_one(queue.popleft())
-        is_over = bool(self._requests.error) and not self.is_busy and not queue
-        if is_over:
-            self._out.append(error(self._requests.error))
+                work += 1 + self._run_one(queue.popleft()) // 1024
+        is_idle = not self.is_busy and not queue
+        if is_idle:
+            self.running_bytes = self._queued_bytes = 0
+            if self._store is None and self._requests.held_bytes > _STRANGER_COMMAND_BYTES_MAX:
+                self._requests.refuse("unauthenticated bulk length")
+            if self._requests.error:
+                self._out.append(error(self._requests.error))
+        is_over = is_idle and (self._is_refused or bool(self._requests.error))
         self._send_replies()
         # A client that has closed its half may be gone. So it must not wait for a key, and take a job with it.
         if is_over or (self.has_sent_all and (self.cancel_wait is not None or not (self.is_busy or queue))):
             self.close()
+
+    def _go_on(self) -> None:
+        self.is_busy = False
+        if not self.is_closing:
+            self._advance()
+            self._update_reading()
 
     def _send_replies(self) -> None:
         if self._out:
             self._write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
             self._out.clear()
 
-    def _begin(self) -> None:
-        self.is_busy = True
-        if not self._is_refused:
-            self.renew()
+    def _begin(self, size_bytes: int, *, writes: bool) -> None:
+        """Note that commands of this size have left the queue, and run now."""
+        self.is_busy, self._may_write = True, writes
+        self._queued_bytes -= size_bytes
+        self.running_bytes = size_bytes
+        self.renew()
 
     def _run_plain(self) -> None:
         """Run all plain commands at the front of the queue."""
@@ -336,12 +400,15 @@ class Connection(asyncio.Protocol):
             size_bytes += sum(map(len, args))
             commands.append(queue.popleft())
         self.last_command = commands[-1][0]
-        self._begin()
+        self._begin(size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
         self.submit(commands, self.answer_at, writes=writes, size_bytes=size_bytes)
 
     def submit(self, commands: list[Command], answered: Answered, *, writes: bool, size_bytes: int) -> None:
         """Run commands on the store. If they cannot run together, run them one by one."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
+
+        def stepped(answer: bytes, revision: int) -> None:
+            answered(self.told(answer), revision)
 
         def settled(answer: bytes, revision: int) -> None:
             if revision == NO_REVISION:
@@ -352,16 +419,17 @@ class Connection(asyncio.Protocol):
                 _OneByOne(self, commands, answered).next()
             elif answer == answers.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
-                self.run_steps(Job(self.database, self.protocol, commands, keys, answered, self.until))
+                self.run_steps(Job(self.database, self.protocol, commands, keys, stepped, self.until))
             else:
                 answered(refusal(answer), revision)
 
         self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until)
 
-    def _run_one(self, args: Command) -> None:
+    def _run_one(self, args: Command) -> int:
+        """Run a command that is not plain. Returns the size of its reply, or 0 if that comes later."""
         name = args[0].upper()
-        self.last_command = name
-        self._begin()
+        self.last_command = name[:_NAME_BYTES_MAX]
+        self._begin(size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes))
         handler = HANDLERS.get(name)
         reply: bytes | None
         if self._store is None and name not in _WITHOUT_STORE:
@@ -377,6 +445,7 @@ class Connection(asyncio.Protocol):
         if reply is not None:
             self.is_busy = False
             self._out.append(reply)
+        return len(reply or b"")
 
     def _run_while_subscribed(self, args: Command) -> bytes:
         """Return the reply to a client that has subscribed. With RESP2, it expects nothing but messages."""
@@ -404,12 +473,46 @@ class Connection(asyncio.Protocol):
     def _has_too_much_unread(self) -> bool:
         return self._transport is not None and self._transport.get_write_buffer_size() > UNREAD_BYTES_MAX
 
+    @property
+    def _pool(self) -> tuple[Usage, int, Caller]:
+        """The pool in which the memory of this connection counts, its size, and whose share it is."""
+        if self._store is None:
+            return self.gateway.memory_of_strangers, STRANGERS_BYTES_MAX, self.host
+        return self.gateway.memory, MEMORY_BYTES_MAX, self._store.caller
+
+    def _count_memory(self) -> None:
+        """Note how much memory the connection holds. Close it if that has grown beyond its share."""
+        if self._transport is None:
+            return
+        held = self._requests.held_bytes + self._queued_bytes + self.running_bytes + self.subscribed_bytes
+        held += self._transport.get_write_buffer_size() + len(self.name) + (self.watched_bytes if self.watched else 0)
+        held += 0 if self.transaction is None else self.transaction.size_bytes
+        more = max(0, held - _GRANTED_BYTES) - self._counted_bytes
+        if not more:
+            return
+        usage, limit, caller = self._pool
+        if more < 0 or usage.allows(limit, caller, more):
+            usage.add(caller, more)
+            self._counted_bytes += more
+        else:
+            self.gateway.evicted(self)
+            self.abort()
+
+    def _leave_pools(self) -> None:
+        """Give back the place and the memory that the connection has as who it is now."""
+        usage, _, caller = self._pool
+        usage.add(caller, -self._counted_bytes)
+        self.gateway.places.add(caller, -self._has_place)
+        self._counted_bytes, self._has_place = 0, False
+
     def _update_reading(self) -> None:
+        self._count_memory()
         transport = self._transport
         if transport is None or self.is_closing or self.has_sent_all:
             return
         # Programs read no reply until they have sent the whole pipeline. So go on reading, except from a stranger.
-        wanted = (self.is_admitted or not self._is_paused) and len(self._queue) < QUEUE_MAX
+        wanted = len(self._queue) < QUEUE_MAX and self._queued_bytes < QUEUE_BYTES_MAX
+        wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
         if wanted and not self._reads:
             transport.resume_reading()
         elif not wanted and self._reads:
@@ -432,7 +535,7 @@ class _OneByOne:
         self._connection.submit([args], self._answer, writes=writes, size_bytes=sum(map(len, args)))
 
     def _answer(self, reply: bytes, revision: int) -> None:
-        self._connection.has_run = self._connection.has_run or not reply.startswith(LOADING)
+        self._connection.note(reply)
         self._replies.append(reply)
         if self._left:
             self.next()
@@ -440,6 +543,9 @@ class _OneByOne:
             self._answered(b"".join(self._replies), revision)
 
 
+_AFTER_LOADING = loading("not run, like the command before it")
+_NAME_BYTES_MAX = 64
+_MAY_WRITE = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
 _WITHOUT_STORE = frozenset({b"AUTH", b"HELLO", b"QUIT", b"RESET"})
 _IN_TRANSACTION = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})
 _WHILE_SUBSCRIBED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"QUIT", b"RESET"})

@@ -3,7 +3,7 @@
 The copy gets its records when a command asks for them. It notes the revision of each key that was read. The changes
 take effect only if all these keys are unchanged by then, so a script that saw old records runs again.
 
-It is a `View` (`kvstore/redis/view.py`), and is used in the thread of the scripts.
+It is a `View` (`kvstore/redis/view.py`), and is used in a sandbox.
 """
 
 from __future__ import annotations

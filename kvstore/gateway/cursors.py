@@ -11,9 +11,12 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from kvstore.redis.scans import NAME
+from kvstore.shares import Caller, Usage
 
-# A name has some tens of bytes. Clients that have stopped in the middle leave their numbers here.
-_KEPT_MAX = 100_000
+# Clients that have stopped in the middle leave their numbers here. This is room for 100,000 usual names. When it is
+# full, the access key that holds most loses its oldest one.
+_KEPT_BYTES_MAX = 24 * 1024 * 1024
+_OVERHEAD_BYTES = 200
 _DIGITS_MAX = 20  # of a number with 64 bits. Python raises an error for some thousand digits
 COMMANDS = {b"SCAN": 1, b"HSCAN": 2, b"SSCAN": 2, b"ZSCAN": 2}
 """Which argument is the cursor."""
@@ -23,30 +26,33 @@ class Cursors:
     def __init__(self, number: Callable[[], int]) -> None:
         """`number` returns a random number from 1 on, that a double can hold."""
         self._number = number
-        self._names: OrderedDict[int, bytes] = OrderedDict()
+        self._names: dict[Caller, OrderedDict[int, bytes]] = {}
+        self._usage = Usage()
 
-    def to_name(self, cursor: bytes) -> bytes:
+    def to_name(self, caller: Caller, cursor: bytes) -> bytes:
         """Return what the store expects in the place of a client's cursor."""
         if not cursor.isdigit():
             return cursor if cursor[:1] != NAME else b"?"  # the store refuses it
         if len(cursor) > _DIGITS_MAX:
             return b"?"
-        return self._names.get(int(cursor), b"0")
+        return self._names[caller].get(int(cursor), b"0") if caller in self._names else b"0"
 
-    def to_number(self, cursor: bytes) -> bytes:
+    def to_number(self, caller: Caller, cursor: bytes) -> bytes:
         """Return what the client expects in the place of the store's cursor."""
         if cursor == b"0":
             return cursor
         number = self._number()
-        self._names[number] = cursor
-        if len(self._names) > _KEPT_MAX:
-            self._names.popitem(last=False)
+        self._names.setdefault(caller, OrderedDict())[number] = cursor
+        self._usage.add(caller, len(cursor) + _OVERHEAD_BYTES)
+        while self._usage.total > _KEPT_BYTES_MAX:
+            largest = self._usage.largest()
+            self._usage.add(largest, -len(self._names[largest].popitem(last=False)[1]) - _OVERHEAD_BYTES)
         return b"%d" % number
 
-    def in_reply(self, reply: bytes) -> bytes:
+    def in_reply(self, caller: Caller, reply: bytes) -> bytes:
         """Return the reply of the store with a number as its cursor. An error stays as it is."""
         if not reply.startswith(b"*2\r\n$"):
             return reply
         head, _, rest = reply[5:].partition(b"\r\n")
-        cursor = self.to_number(rest[: int(head)])
+        cursor = self.to_number(caller, rest[: int(head)])
         return b"*2\r\n$%d\r\n%b%b" % (len(cursor), cursor, rest[int(head) :])

@@ -9,11 +9,12 @@ from kvstore.errors import KvError
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.libraries import Library, packed, unpacked
 from kvstore.gateway.lua_values import decoded
+from kvstore.gateway.matching import fitting
 from kvstore.gateway.requests import Command
-from kvstore.gateway.steps import Job, keys_of
+from kvstore.gateway.runs import keys_of
+from kvstore.gateway.steps import Job
 from kvstore.gateway.store import error_reply
 from kvstore.redis.errors import CommandError, wrong_count
-from kvstore.redis.patterns import pattern
 from kvstore.redis.reply import Members, Reply
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ async def _run(connection: Connection, args: Command) -> Reply:
             for option in options:
                 if option.upper() != b"REPLACE":
                     raise CommandError(f"ERR Unknown option given: {decoded(option)}")
-            library = await connection.gateway.check_library(code, until)
+            library = await _checked(connection, code)
             await stored.change(store, lambda old: _with(old, [library], replaces=bool(options), quote="'"), until)
             return library.name
         case [b"DELETE", name]:
@@ -84,6 +85,12 @@ async def _run(connection: Connection, args: Command) -> Reply:
     return "OK"
 
 
+async def _checked(connection: Connection, code: bytes) -> Library:
+    library = await connection.gateway.steps_of(connection.store).check(code, connection.until, is_library=True)
+    assert library is not None
+    return library
+
+
 async def _restore(connection: Connection, payload: bytes, policy: bytes) -> None:
     gateway, store, until = connection.gateway, connection.store, connection.until
     if policy not in (b"FLUSH", b"APPEND", b"REPLACE"):
@@ -92,7 +99,7 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
         dumped = unpacked(payload)
     except ValueError:
         raise CommandError("ERR DUMP payload version or checksum are wrong") from None
-    new = [await gateway.check_library(library.code, until) for library in dumped]
+    new = [await _checked(connection, library.code) for library in dumped]
     if policy == b"FLUSH":
         await gateway.libraries.replace(store, _with([], new, replaces=False), until)
     else:
@@ -125,8 +132,8 @@ def _listed(libraries: list[Library], options: list[bytes]) -> Reply:
             raise CommandError(f"ERR Unknown argument {decoded(option)}")
         elif (wanted := next(rest, None)) is None:
             raise CommandError("ERR library name argument was not given")
-    fits = pattern(b"*" if wanted is None else wanted.lower()).fullmatch
-    return [_described(library, with_code) for library in libraries if fits(library.name.lower())]
+    names = fitting([b"*" if wanted is None else wanted.lower()], [library.name.lower() for library in libraries])
+    return [_described(library, with_code) for library in libraries if library.name.lower() in names]
 
 
 def _described(library: Library, with_code: bool) -> Reply:

@@ -4,6 +4,9 @@ It holds no data. So there can be any number of gateways, beside the programs th
 that ends loses nothing but its connections.
 
 It has a client of the cluster with its own access key, and one for each access key that its clients show.
+
+Each access key has a share of the connections, of their memory, and of the sandboxes (`kvstore/shares.py`). Clients
+that have not logged in have small pools of their own, with a share for each address.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ import logging
 import random
 import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
@@ -29,14 +31,15 @@ from kvstore.gateway.channels import Channels
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.handlers import HANDLERS
-from kvstore.gateway.libraries import Libraries, Library
-from kvstore.gateway.lua import Scripts
+from kvstore.gateway.libraries import Libraries
+from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.scripts import Texts
 from kvstore.gateway.steps import Steps
 from kvstore.gateway.store import NO_REVISION, TIMEOUT_S, Store
 from kvstore.model import Block
 from kvstore.redis.database import REDIS_ROOT
 from kvstore.redis.registry import COMMANDS
+from kvstore.shares import ADMINS, Usage
 from kvstore.system.descriptors import current_limit, shares_of
 from kvstore.system.sockets import keep_alive
 
@@ -45,6 +48,10 @@ _STORES_MAX = 1_000
 # How long a key may stay after it has expired. It is hidden in any case.
 _CHORES_S = 1.0
 _LOG_IN_S = 4.0
+# A warning that clients can cause is written at most once in this time.
+_QUIET_S = 10.0
+# Secrets that are being tried at one time. Each has a client of the cluster meanwhile.
+_LOG_INS_MAX = 128
 
 _log = logging.getLogger("kvstore")
 
@@ -72,7 +79,9 @@ def connect_to(cluster: Cluster) -> Connect:
 class Gateway:
     """`replicas` is how many nodes surely have a write besides the leader."""
 
-    def __init__(self, connect: Connect, own: Credentials | None, *, needs_auth: bool = False) -> None:
+    def __init__(
+        self, connect: Connect, own: Credentials | None, *, needs_auth: bool = False, sandboxes: Sandboxes | None = None
+    ) -> None:
         """`own` is the access key of the gateway itself. With `needs_auth`, clients on this machine also have to show
         one."""
         self._connect = connect
@@ -85,8 +94,11 @@ class Gateway:
         self._waits: dict[Store, Watches] = {}
         # Scripts and programs may hold a cursor as a double, which has 53 bits.
         self._cursors = Cursors(lambda: self._chance.getrandbits(53) + 1)
-        self._thread = ThreadPoolExecutor(1, "scripts")
-        self._scripts = Scripts()
+        self._sandboxes = sandboxes or Sandboxes()
+        self._logging_in: dict[Credentials, asyncio.Task[Store]] = {}
+        self._log_ins = Usage()  # by address
+        self.places, self.memory, self.memory_of_strangers = Usage(), Usage(), Usage()
+        """Connections that have logged in, their bytes, and the bytes of the others. Each connection counts itself."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
@@ -98,6 +110,7 @@ class Gateway:
         self.next_id = itertools.count(1).__next__
         self.plain = _plain_commands()
         self.accepted = 0
+        self._quiet_until = 0.0
         self.address = ""
         self.replicas = 0
         self.run_id = f"{self._chance.getrandbits(160):040x}"
@@ -135,13 +148,14 @@ class Gateway:
             self._server.close()
         for connection in tuple(self.connections.values()):
             connection.close()
-        for task in tuple(self._tasks):
+        for task in (*self._tasks, *self._logging_in.values()):
             task.cancel()
         for steps in self._steps.values():
             steps.stop()
-        self._thread.shutdown(wait=False, cancel_futures=True)
+        self._sandboxes.close()
         for store in (self.own, *self._stores.values()):
             await store.client.close()
+        await asyncio.to_thread(self._sandboxes.threads.shutdown)  # the loop has to answer their last questions
 
     def begin(self, work: Coroutine[object, object, None]) -> None:
         """Run a coroutine in the background."""
@@ -163,6 +177,11 @@ class Gateway:
         self.greet(connection)
         return ""
 
+    def has_place(self, connection: Connection, store: Store) -> bool:
+        """Return whether a client may log in with the access key of this store."""
+        is_counted = connection.is_admitted and connection.store.caller == store.caller
+        return is_counted or self.places.allows(shares_of(current_limit()).clients, store.caller)
+
     def _make_room(self) -> bool:
         """End the oldest connection that has not logged in. Returns False if all have."""
         while self._strangers:
@@ -174,10 +193,17 @@ class Gateway:
 
     def greet(self, connection: Connection) -> None:
         """Give a client without an access key the rights that it has."""
-        if not self._needs_auth and is_loopback(connection.peer.rpartition(":")[0]):
+        if not self._needs_auth and is_loopback(connection.host):
             connection.admit(self.own, "default")
         else:
             self._strangers[connection.id] = connection
+
+    def evicted(self, connection: Connection) -> None:
+        """Note that a connection is closed because it holds too much memory."""
+        if self.now() >= self._quiet_until:
+            self._quiet_until = self.now() + _QUIET_S
+            who = f"the access key {connection.user!r}" if connection.is_admitted else "its address"
+            _log.warning("closed the connection of %s: %s has used its share of the memory", connection.peer, who)
 
     def lost(self, connection: Connection) -> None:
         self.connections.pop(connection.id, None)
@@ -191,25 +217,37 @@ class Gateway:
         for name in tuple(connection.patterns):
             self.channels.unsubscribe(connection, name, is_pattern=True)
 
-    async def authenticate(self, name: str, secret: str) -> Store:
-        """Return the store for the clients with this access key. Raises `KvError` or `ValueError`."""
+    async def authenticate(self, name: str, secret: str, host: str) -> Store:
+        """Return the store for the clients with this access key. `host` is the address of the client. Raises `KvError`
+        or `ValueError`."""
         credentials = Credentials(name, secret)
         store = self._stores.get(credentials)
         if store is not None:
             await store.client.status(timeout=_LOG_IN_S)  # raises if the access key has ended since
-        else:
+            return store
+        if credentials not in self._logging_in:
+            if not self._log_ins.allows(_LOG_INS_MAX, host):
+                raise Unavailable("too many clients of this address are logging in", code="overloaded")
+            self._log_ins.add(host)
+            self._logging_in[credentials] = asyncio.get_running_loop().create_task(self._log_in(credentials, host))
+        return await self._logging_in[credentials]
+
+    async def _log_in(self, credentials: Credentials, host: str) -> Store:
+        try:
             client = self._connect(credentials)
             try:
-                await client.status(timeout=_LOG_IN_S)
+                status = await client.status(timeout=_LOG_IN_S)
             except BaseException:
                 await client.close()
                 raise
-            store = self._stores.setdefault(credentials, Store(client, REDIS_ROOT, self._chance))
-            if store.client is not client:
-                await client.close()  # another connection was faster
-            elif len(self._stores) > _STORES_MAX:
+            if len(self._stores) >= _STORES_MAX:
                 self._forget_store()
-        return store
+            caller = ADMINS if status.node_id else credentials.name  # only an admin key is told the id of a node
+            self._stores[credentials] = Store(client, REDIS_ROOT, self._chance, caller)
+            return self._stores[credentials]
+        finally:
+            del self._logging_in[credentials]
+            self._log_ins.add(host, -1)
 
     def _forget_store(self) -> None:
         """Close the oldest client of the cluster that nobody uses."""
@@ -224,20 +262,8 @@ class Gateway:
 
     def steps_of(self, store: Store) -> Steps:
         if store not in self._steps:
-            self._steps[store] = Steps(store, self._scripts, self._thread, self._cursors, self.libraries)
+            self._steps[store] = Steps(store, self._sandboxes, self._cursors, self.libraries)
         return self._steps[store]
-
-    async def check_script(self, text: bytes) -> None:
-        """Raise `CommandError` if a script cannot be compiled."""
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._scripts.check, text)
-
-    async def check_library(self, code: bytes, until: float) -> Library:
-        """Return the library with this code. Raises `CommandError`, or `Unavailable` at the time `until`."""
-        try:
-            async with asyncio.timeout_at(until):
-                return await asyncio.get_running_loop().run_in_executor(self._thread, self._scripts.check_library, code)
-        except TimeoutError:
-            raise Unavailable("the gateway is busy with scripts") from None
 
     def waits_of(self, store: Store) -> Watches:
         if store not in self._waits:
@@ -252,6 +278,7 @@ class Gateway:
 
     async def _do_chores(self) -> None:
         while True:
+            self._sandboxes.trim()
             try:
                 status = await self._client.status()
                 self.replicas = sum(member.voter for member in status.members) // 2

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from kvstore.gateway.callers import VERSION
 from kvstore.gateway.handlers import HANDLERS, handler
+from kvstore.gateway.matching import check_patterns, fitting
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import NO_REVISION
 from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.errors import CommandError, syntax_error, wrong_count
-from kvstore.redis.patterns import pattern
 from kvstore.redis.registry import COMMANDS
 
 if TYPE_CHECKING:
@@ -114,12 +114,14 @@ def config(connection: Connection, args: Command) -> bytes | None:
 
 
 def _get_config(connection: Connection, patterns: Command) -> None:
+    check_patterns(patterns)
+
     def found(reply: bytes, revision: int) -> bytes:
         if revision == NO_REVISION:
             return reply
         settings = {**_FIXED, **connection.gateway.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
-        fits = [pattern(text.lower()).fullmatch for text in patterns]
-        chosen = {name: value for name, value in sorted(settings.items()) if any(fit(name.encode()) for fit in fits)}
+        names = fitting([text.lower() for text in patterns], [name.encode() for name in settings])
+        chosen = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
         return connection.encode({name.encode(): value.encode() for name, value in chosen.items()})
 
     connection.run([b"_GET_EVENTS"], found, writes=False)

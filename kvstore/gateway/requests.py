@@ -20,7 +20,15 @@ _ARRAY, _STRING = b"*$"
 # with one of these words.
 _OF_BROWSERS = frozenset({b"POST", b"HOST:"})
 
+# Python needs this much memory for an argument or a command, besides the bytes.
+OVERHEAD_BYTES = 48
+
 Command = list[bytes]
+
+
+def size_of(args: Command) -> int:
+    """Return how much memory a command takes, in bytes."""
+    return sum(map(len, args)) + OVERHEAD_BYTES * (len(args) + 1)
 
 
 class NotRedis(Exception):
@@ -31,7 +39,7 @@ class Requests:
     """The bytes of one connection. `error` is set as soon as they are not commands any more. Then the client gets this
     text, and the connection has to be closed."""
 
-    __slots__ = ("_args", "_left", "_missing_bytes", "_parts", "_unread_bytes", "error")
+    __slots__ = ("_args", "_args_bytes", "_left", "_missing_bytes", "_parts", "_parts_bytes", "error")
 
     def __init__(self) -> None:
         self.error = ""
@@ -39,7 +47,18 @@ class Requests:
         self._left = 0  # how many arguments it lacks
         self._parts: list[bytes] = []  # of a line or an argument that is not complete
         self._missing_bytes = 0  # that have to come first, at least
-        self._unread_bytes = 0
+        self._args_bytes = self._parts_bytes = 0
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory that the command takes which is not complete yet."""
+        return self._args_bytes + self._parts_bytes + OVERHEAD_BYTES * (len(self._args) + len(self._parts))
+
+    def refuse(self, why: str) -> None:
+        """Take no more bytes, and drop those of the command that is not complete."""
+        self.error = f"ERR Protocol error: {why}"
+        self._args, self._parts = [], []
+        self._args_bytes = self._parts_bytes = 0
 
     def feed(self, data: bytes) -> list[Command]:
         """Return all commands that are complete now."""
@@ -49,18 +68,24 @@ class Requests:
         new_bytes = len(data)
         if self._parts:
             self._parts.append(data)
+            self._parts_bytes += new_bytes
             self._missing_bytes -= new_bytes
             if self._missing_bytes > 0:
                 return found
             data = b"".join(self._parts)
             self._parts = []
         try:
+            counted = len(self._args)
             self._cut(data, found)
-            self._unread_bytes = new_bytes + (0 if found else self._unread_bytes) if self._left or self._parts else 0
-            if self._unread_bytes > COMMAND_BYTES_MAX:
+            if found:
+                counted = self._args_bytes = 0
+            self._args_bytes += sum(map(len, self._args[counted:]))
+            self._parts_bytes = len(self._parts[0]) if self._parts else 0
+            missing_bytes = self._missing_bytes if self._parts else 0
+            if self._args_bytes + self._parts_bytes + missing_bytes > COMMAND_BYTES_MAX:
                 raise NotRedis(f"a command may have {COMMAND_BYTES_MAX} bytes")
         except NotRedis as wrong:
-            self.error = f"ERR Protocol error: {wrong}"
+            self.refuse(str(wrong))
         return found
 
     def _cut(self, data: bytes, found: list[Command]) -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.handlers import handler
+from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.requests import Command
 from kvstore.redis.errors import syntax_error
+from kvstore.redis.reply import error
 
 if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
@@ -19,8 +22,9 @@ if TYPE_CHECKING:
 @handler("ZSCAN", -3)
 def scan(connection: Connection, args: Command) -> None:
     cursors, place = connection.gateway.cursors, WITH_CURSOR[args[0].upper()]
-    args[place] = cursors.to_name(args[place])
-    connection.run(args, lambda reply, _: cursors.in_reply(reply), writes=False)
+    caller = connection.store.caller
+    args[place] = cursors.to_name(caller, args[place])
+    connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)
 
 
 @handler("DBSIZE", 1)
@@ -42,10 +46,19 @@ def flush(connection: Connection, args: Command) -> None:
         raise syntax_error()
     command = [b"_" + args[0].upper()]
 
-    def flushed(reply: bytes, _revision: int) -> bytes | None:
+    def flushed(reply: bytes, _revision: int, *, is_first: bool = False) -> bytes | None:
+        if reply == b":0\r\n":
+            return b"+OK\r\n"
         if reply == b":1\r\n":
-            connection.run(command, flushed, writes=True)
+            # A client that has given up may write new keys already. They must stay.
+            if not connection.is_closing:
+                connection.has_run = True
+                connection.renew()
+                connection.run(command, flushed, writes=True)
             return None
-        return b"+OK\r\n" if reply == b":0\r\n" else reply
+        if is_first:
+            return reply
+        why = decoded(reply[1:].rstrip())
+        return error(f"ERR partly done: some keys are deleted, so send the command again. Its last step got: {why}")
 
-    connection.run(command, flushed, writes=True)
+    connection.run(command, partial(flushed, is_first=True), writes=True)

@@ -2,6 +2,9 @@
 
 Each gateway remembers the scripts that it has run, by their SHA-1. SCRIPT LOAD also writes the script to the store, so
 all gateways know it, also after a restart. A client that gets `NOSCRIPT` sends the whole script again.
+
+A record of the store counts only if its text has the SHA-1 of its key. A client that may delete these records (SCRIPT
+FLUSH) may also write them, and the script would run with the rights of others.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ from typing import TYPE_CHECKING
 from kvstore.client.client import Client
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.requests import Command
-from kvstore.gateway.steps import NO_SCRIPT, Job, keys_of
+from kvstore.gateway.runs import NO_SCRIPT, keys_of
+from kvstore.gateway.steps import Job
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import error
 
@@ -23,7 +27,8 @@ if TYPE_CHECKING:
 
 # Programs have some tens of scripts of about a kilobyte.
 _REMEMBERED_MAX, _REMEMBERED_BYTES_MAX = 10_000, 64 * 1024 * 1024
-# Every client may load scripts, even one that may write no key. Without a limit, it could fill the store.
+# Every client that may run scripts may load them, even one that may write no key.
+# Without a limit, it could fill the store.
 _STORED_MAX = 1_000
 _BY_SHA = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 RUN_SCRIPTS = frozenset({b"EVAL", b"EVAL_RO", *_BY_SHA})
@@ -44,7 +49,7 @@ class Texts:
 
     def remember(self, text: bytes) -> bytes:
         """Return the SHA-1 of a script, which can be found by it from now on."""
-        sha = sha1(text, usedforsecurity=False).hexdigest().encode()
+        sha = _sha_of(text)
         if sha not in self._known:
             self._known[sha] = text
             self._size_bytes += len(text)
@@ -61,7 +66,7 @@ class Texts:
         """Return the text of a script, or None. Raises `KvError`."""
         if (text := self.known(sha)) is None and len(sha) == 40:
             record = await self._client.get(self._prefix + sha.lower())
-            if record is not None:
+            if record is not None and _sha_of(record.value) == sha.lower():
                 text = record.value
                 self.remember(text)
         return text
@@ -79,6 +84,10 @@ class Texts:
         await caller.delete_prefix(self._prefix)
         self._known.clear()
         self._size_bytes = 0
+
+
+def _sha_of(text: bytes) -> bytes:
+    return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
 async def with_texts(texts: Texts, steps: Sequence[Command]) -> list[Command]:
@@ -134,7 +143,7 @@ def script(connection: Connection, args: Command) -> bytes | None:
     texts, what = connection.gateway.texts, args[1].upper()
 
     async def load() -> bytes:
-        await connection.gateway.check_script(args[2])
+        await connection.gateway.steps_of(connection.store).check(args[2], connection.until, is_library=False)
         return connection.encode(await texts.load(args[2]))
 
     async def exist() -> bytes:

@@ -10,7 +10,7 @@ that still takes effect:
 | the store | the client gets |
 |---|---|
 | has run the block | its replies |
-| surely did not run it, and may do so later | `LOADING`: Redis's clients wait after this, and try again by themselves |
+| surely did not run it, and may do so later | `LOADING`: Redis's clients try again (but see `Connection.told`) |
 | may have run it, and nobody knows | `ERR outcome unknown` |
 """
 
@@ -24,10 +24,11 @@ from random import Random
 
 from kvstore import versions
 from kvstore.client.client import Client
-from kvstore.errors import KvError, OutcomeUnknown, Refused
+from kvstore.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers
 from kvstore.redis.reply import error
+from kvstore.shares import ADMINS, Caller
 
 # Redis's clients give up after 5 s, and some then send a write again.
 TIMEOUT_S = 4.5
@@ -63,9 +64,10 @@ class Waiting:
 
 
 class Store:
-    """The cluster, for the clients that use one access key."""
+    """The cluster, for the clients that use one access key. They use the shares of `caller`."""
 
-    def __init__(self, client: Client, root: bytes, chance: Random) -> None:
+    def __init__(self, client: Client, root: bytes, chance: Random, caller: Caller = ADMINS) -> None:
+        self.caller = caller
         self.client = client
         self.root = root
         self.chance = chance
@@ -228,7 +230,7 @@ def loading(why: str) -> bytes:
 
 def error_reply(failure: KvError) -> bytes:
     """Return the reply for an error of the store."""
-    if isinstance(failure, OutcomeUnknown):
+    if not isinstance(failure, (Refused, Unavailable)):  # only these two say that nothing has changed
         return error(f"ERR outcome unknown: {failure.message}")
     if isinstance(failure, Refused):
         if failure.code == "quota_exceeded":

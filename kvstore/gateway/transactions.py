@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.handlers import HANDLERS, handler
 from kvstore.gateway.replies import split
-from kvstore.gateway.requests import Command
+from kvstore.gateway.requests import OVERHEAD_BYTES, Command, size_of
+from kvstore.gateway.runs import CALL_FUNCTIONS, keys_of
 from kvstore.gateway.scripts import RUN_SCRIPTS, with_texts
-from kvstore.gateway.steps import CALL_FUNCTIONS, Job, keys_of
+from kvstore.gateway.steps import Job
 from kvstore.gateway.store import NO_REVISION, refusal
 from kvstore.model import Block, WatchedKey
 from kvstore.redis import answers
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
 
 _RUN_LUA = RUN_SCRIPTS | CALL_FUNCTIONS
+# The store takes far fewer. The gateway handles all commands of a transaction in one turn of its loop.
+_COMMANDS_MAX = 100_000
+# The replies that the gateway makes itself, such as that to CLIENT LIST, in one transaction.
+_LOCAL_BYTES_MAX = 8 * 1024 * 1024
 
 
 class Transaction:
@@ -34,12 +39,15 @@ class Transaction:
 
     def __init__(self) -> None:
         self.commands: list[Command] = []
+        self.size_bytes = 0
         self.is_broken = False
 
     def add(self, args: Command) -> bytes:
         """Add a command, and return the reply."""
         name = args[0].upper()
         try:
+            if len(self.commands) >= _COMMANDS_MAX:
+                raise CommandError(f"ERR a transaction may have at most {_COMMANDS_MAX} commands")
             if name in _RUN_LUA:
                 keys_of(args)
             elif name in HANDLERS and HANDLERS[name].is_local:
@@ -52,6 +60,7 @@ class Transaction:
             self.is_broken = True
             return error(wrong.text)
         self.commands.append(args)
+        self.size_bytes += size_of(args)
         return b"+QUEUED\r\n"
 
 
@@ -93,7 +102,11 @@ def watch(connection: Connection, args: Command) -> bytes | None:
         if reply[:1] != b"*":
             return reply
         revisions = [int(part[1:]) for part in split(reply[reply.index(b"\n") + 1 :])]
+        if not connection.watched:
+            connection.watched_bytes = 0
         for key, revision in zip(args[1:], revisions, strict=True):
+            if (database, key) not in connection.watched:
+                connection.watched_bytes += len(key) + 5 * OVERHEAD_BYTES
             # The client may read a key that comes and goes after this. So it matters since when there was none.
             connection.watched.setdefault((database, key), WatchedKey(database, key, revision or -at_revision))
         return b"+OK\r\n"
@@ -113,6 +126,7 @@ def execute(connection: Connection, args: Command) -> bytes | None:
     _leave(connection)
     if transaction.is_broken:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    connection.running_bytes += transaction.size_bytes
     _Execution(connection, transaction.commands, watched).begin()
     return None
 
@@ -177,12 +191,15 @@ class _Execution:
 
     def _with_local(self, stored: list[bytes]) -> bytes:
         """Return all replies in order: those of the store, and those that are answered here."""
-        replies = []
+        replies, rest, local_bytes = [], iter(stored), 0
         for args in self._commands:
-            if _is_local(args):
-                replies.append(HANDLERS[args[0].upper()](self._connection, args) or b"")
+            if not _is_local(args):
+                replies.append(next(rest))
+            elif local_bytes > _LOCAL_BYTES_MAX:
+                replies.append(error("ERR not run: the replies before it are too large"))
             else:
-                replies.append(stored.pop(0))
+                replies.append(HANDLERS[args[0].upper()](self._connection, args) or b"")
+                local_bytes += len(replies[-1])
         return b"".join(replies)
 
 

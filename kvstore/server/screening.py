@@ -14,7 +14,9 @@ Nothing here allows a write. The state judges each one at its place in the log.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from msgspec import Raw
 
@@ -36,6 +38,10 @@ _REQUEST_BYTES_MIN = 512
 _READER_BYTES_PER_S = 32 * 1024
 _READER_BURST_S = 64.0
 _ENTRY_OVERHEAD_BYTES = 64
+# To judge 1,024 small writes takes about 10 ms.
+_SLICE_BYTES = 512 * 1024
+
+_Doubted = tuple[codec.Write, Reply, int]
 
 
 class Screening:
@@ -50,12 +56,13 @@ class Screening:
         failure: Callable[[int, KvError], codec.Failure],
     ) -> None:
         self._now = env.clock.monotonic
+        self._call_soon = env.scheduler.call_soon
         self._raft = raft
         self._machine = machine
         self._batcher = batcher
         self._failure = failure
         self._usage = Usage()
-        self._doubted: list[tuple[codec.Write, Reply, int]] = []  # these wait for the next barrier
+        self._doubted: deque[_Doubted] = deque()  # these wait for the next barrier
         self._barrier_under_way = False
         self._paid_until: dict[int, float] = {}  # by key that may write nothing: when its rate has covered its requests
 
@@ -89,18 +96,24 @@ class Screening:
         if self._barrier_under_way or not self._doubted:
             return
         self._barrier_under_way = True
-        doubted, self._doubted = self._doubted, []
+        doubted, self._doubted = self._doubted, deque()
+        self._raft.read_index(partial(self._passed, doubted))
 
-        def passed(error: KvError | None) -> None:
-            for write, reply, actor in doubted:
-                if error is None:
-                    self._judge(write, reply, actor)
-                else:
-                    reply(self._failure(write.id, error))
+    def _passed(self, doubted: deque[_Doubted], error: KvError | None) -> None:
+        """Answer a slice of the writes that have waited for a barrier, and come back for the rest."""
+        size_bytes = 0
+        while doubted and (error is not None or size_bytes < _SLICE_BYTES):
+            write, reply, actor = doubted.popleft()
+            size_bytes += max(len(write.request), _REQUEST_BYTES_MIN)
+            if error is None:
+                self._judge(write, reply, actor)
+            else:
+                reply(self._failure(write.id, error))
+        if doubted:  # they get a barrier of their own, which also notices if the node has stopped by then
+            self._call_soon(lambda: self._raft.read_index(partial(self._passed, doubted)))
+        else:
             self._barrier_under_way = False
             self._barrier()
-
-        self._raft.read_index(passed)
 
     def _judge(self, write: codec.Write, reply: Reply, actor: int) -> None:
         machine = self._machine()

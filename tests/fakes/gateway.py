@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from random import Random
 from typing import Any
@@ -19,6 +20,8 @@ from kvstore.client.client import Client
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.lua import Scripts
+from kvstore.gateway.runs import Ask, Outcome, Task, carry_out
+from kvstore.gateway.sandbox import Sandboxes
 
 # A simulated second may take many real ones, and a script must not end because of that.
 _SCRIPT_SECONDS_MAX = 3600.0
@@ -26,12 +29,27 @@ _SCRIPT_SECONDS_MAX = 3600.0
 Command = tuple[bytes, ...]
 
 
+class OwnSandbox:
+    """A `Sandbox` in this process. It starts at once, and is never killed."""
+
+    is_open = True
+
+    def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
+        self._scripts = Scripts(seconds_max=seconds_max)
+
+    async def start(self, threads: ThreadPoolExecutor) -> None: ...
+
+    def run(self, task: Task, ask: Ask, limit_s: float) -> Outcome:
+        return carry_out(task, self._scripts, ask)
+
+    def close(self) -> None: ...
+
+
 class OwnGateway(Gateway):
     def __init__(self, client: Client, chance: Random) -> None:
         """`client` stays open when the gateway is no longer used."""
-        super().__init__(lambda _: client, None)
+        super().__init__(lambda _: client, None, sandboxes=Sandboxes(OwnSandbox, 1))
         self._chance.seed(chance.getrandbits(64))
-        self._scripts = Scripts(seconds_max=_SCRIPT_SECONDS_MAX)
 
     @contextmanager
     def connected(self) -> Generator[RedisClient, None, None]:
@@ -44,17 +62,23 @@ class OwnGateway(Gateway):
 
 
 class RedisClient(asyncio.Transport):
-    """One connection. To the gateway, it is the transport."""
+    """One connection. To the gateway, it is the transport. If the gateway has closed it, `run` connects again."""
 
     def __init__(self, gateway: OwnGateway) -> None:
         super().__init__({"peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 6379)})
         self._reader = hiredis.Reader()
         self._waiting: deque[asyncio.Future[Any]] = deque()
-        self._connection = Connection(gateway)
+        self._gateway = gateway
+        self._connect()
+
+    def _connect(self) -> None:
+        self._connection = Connection(self._gateway)
         self._connection.connection_made(self)
 
     async def run(self, *commands: Command) -> list[Any]:
         """Send some commands together, and return their replies. An error is a reply: a `hiredis.ReplyError`."""
+        if self._connection.is_closing:
+            self._connect()
         loop = asyncio.get_running_loop()
         replies = [loop.create_future() for _ in commands]
         self._waiting.extend(replies)

@@ -46,7 +46,8 @@ DIFFERS: Final = {
     "limits of a transaction. It cannot call COMMAND, INFO, LASTSAVE or PUBSUB. If it lists keys, it may miss those "
     "that are made at the same moment",
     "FCALL FCALL_RO FUNCTION": "See [Functions](#functions)",
-    "FLUSHALL FLUSHDB": "A large database is deleted in several steps, not at one moment",
+    "FLUSHALL FLUSHDB": "A large database is deleted in several steps, not at one moment. It may take longer "
+    "than 5 seconds, and ends if its client leaves",
     "GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEOSEARCH GEOSEARCHSTORE": "Without ASC or DESC, "
     "the order may be another one. STOREDIST may differ in the last digits",
     "HINCRBYFLOAT INCRBYFLOAT": "Results have up to 17 decimals, and Redis rounds them to 64 bits. "

@@ -111,7 +111,7 @@ async def test_changes_use_the_access_key_of_the_caller(gateways: list[OwnGatewa
 
 
 async def test_the_replies_of_a_job_share_a_limit(gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.gateway.steps.REPLY_BYTES_MAX", 150)
+    monkeypatch.setattr("kvstore.gateway.runs.REPLY_BYTES_MAX", 150)
     *_, (first, second) = await ask(gateways[0], load("return ('x'):rep(100)"), (b"MULTI",), CALL, CALL, (b"EXEC",))
     assert first == b"x" * 100
     assert "too large" in str(second)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -16,15 +17,17 @@ from redis.exceptions import ResponseError, WatchError
 import kvstore
 from kvstore.errors import OutcomeUnknown, Refused, Unavailable
 from kvstore.gateway.gateway import Gateway
+from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import error_reply
 from tests.cluster.harness import until
-from tests.fakes.gateway import Command, OwnGateway
+from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
 from tests.patience import PATIENCE_S
 from tests.stores import embedded_store
 
 
 @asynccontextmanager
 async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gateway]:
+    options.setdefault("sandboxes", Sandboxes(partial(OwnSandbox, 4.0)))  # a process would take half a second to start
     opened = Gateway(lambda credentials: store, None, **options)
     await opened.start("127.0.0.1:0")
     try:

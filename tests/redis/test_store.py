@@ -172,3 +172,41 @@ async def test_an_older_cluster_gets_no_transaction_of_which_it_would_run_only_a
     await until(lambda: client.sent)
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n:1\r\n",)))
     assert await asking == (b":1\r\n:1\r\n", 1)
+
+
+async def answer_next(client: SilentClient, reply: bytes) -> None:
+    """Answer the next request, or refuse it if `reply` is empty."""
+    await until(lambda: client.sent)
+    future = client.sent.pop()[2]
+    if reply:
+        future.set_result(CommandsResult(1, (reply,)))
+    else:
+        future.set_exception(Unavailable("no leader"))
+
+
+async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
+    """The gateway may have answered the first piece of a pipeline before the next one comes."""
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    for first, then in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
+        with gateway.connected() as redis:
+            await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
+            replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), answer_next(client, b""))
+            assert str(replies[0]).startswith(then)
+            assert len(gateway.connections) == (first == b"INCR"), "after LOADING, no further piece may run"
+
+
+async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() -> None:
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    for last, expected in ((b":0\r\n", "b'OK'"), (b"", "ERR partly done")):
+        with gateway.connected() as redis:
+            running = asyncio.create_task(redis.run((b"FLUSHDB",)))
+            await until(lambda: client.sent)
+            for connection in gateway.connections.values():
+                connection.until = 0.0  # as if the first step took all the time
+            await answer_next(client, b":1\r\n")
+            await until(lambda running=running: client.sent or running.done())  # type: ignore[misc]
+            assert not running.done()
+            await answer_next(client, last)
+            assert str((await running)[0]).startswith(expected)

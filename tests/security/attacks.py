@@ -37,6 +37,18 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "unit/test_raft_parts.py::test_strangers_cannot_fill_the_memory",
     ),
     "used-up-pools": ("unit/test_shares.py",),
+    "endless-script": ("redis/test_sandbox.py",),
+    "greedy-redis-client": (
+        "redis/test_gateway_shares.py::test_a_stranger_gets_next_to_no_memory",
+        "redis/test_gateway_shares.py::test_a_command_of_many_large_arguments_is_refused_early",
+        "redis/test_gateway_shares.py::test_each_key_has_a_share_of_the_memory",
+        "redis/test_gateway_shares.py::test_each_key_has_a_share_of_the_connections",
+        "redis/test_gateway_shares.py::test_patterns_are_bounded",
+    ),
+    "false-script": (
+        "redis/test_gateway_shares.py::test_a_key_without_rights_runs_no_script",
+        "redis/test_gateway_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
+    ),
     "filled-log": ("unit/test_screening.py",),
     "slow-clients": ("services/test_slow_clients.py",),
     "hidden-request": (

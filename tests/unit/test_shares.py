@@ -31,6 +31,7 @@ def test_each_caller_leaves_as_much_as_it_takes() -> None:
             usage.add(caller)
         taken.append(usage.total - before)
     assert taken == [700, 350, 175, 375]
+    assert [Usage().allows(1600, "first", at_once) for at_once in (700, 701)] == [True, False]
 
 
 # --- the pools of the state -------------------------------------------------------------------------------------------
@@ -106,7 +107,7 @@ EXPORT = Raw(codec.encode_request(model.Export(0, 0, 1)))
     [
         (lambda number: codec.Read(number, codec.ReadLevel.LINEARIZABLE, 0, GET), [7, 4, 5]),
         (lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), [7, 4, 5]),
-        (lambda number: codec.Write(number, 0, 0, 0, PUT), [7, 4, 20]),
+        (lambda number: codec.Write(number, 0, 0, 0, PUT), [7, 3, 20]),
         (
             lambda number: codec.Watch(number, b"a", None, 0, False, True, True, False, model.WATCH_WINDOW_BYTES_MIN),
             [7, 4, 5],
@@ -182,4 +183,4 @@ def test_the_buffers_of_connections_have_shares(monkeypatch: pytest.MonkeyPatch)
             caller.transport.write(part_of_a_frame)
             setup.world.advance(0.1)
         kept.append(sum(not caller.lost for caller in callers))
-    assert kept == [7, 4, 10]
+    assert kept == [7, 3, 10]

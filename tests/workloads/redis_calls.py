@@ -15,7 +15,7 @@ from tests.fakes.gateway import OwnGateway
 from tests.workloads.base import ATTEMPTS
 
 # The gateway's errors if the store surely did not run a command, and if nobody knows (`kvstore/gateway/store.py`).
-_FAILED, _UNKNOWN = "LOADING ", "ERR outcome unknown"
+_FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 
 
 class Gateways:
@@ -41,7 +41,7 @@ def failure_in(replies: list[Any]) -> str:
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError):
             text = str(reply)
-            if not text.startswith((_FAILED, _UNKNOWN)):
+            if not text.startswith((*_FAILED, _UNKNOWN)):
                 raise Unexpected(text)
             return text
         if isinstance(reply, list) and (text := failure_in(reply)):

@@ -1,0 +1,235 @@
+"""The work of a sandbox: it runs scripts and commands on a copy of the records, or checks the code of a script.
+
+A sandbox gets a `Task`, may ask the gateway some `Question`s, and returns an `Outcome`. All of these are plain data, so
+they can travel between processes (`sandbox.py`). Nothing here changes the store.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Literal
+
+import hiredis
+from msgspec import Struct
+
+from kvstore.gateway.copy import Changed, Copy, TooLarge
+from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
+from kvstore.gateway.libraries import Library, find_function, unpacked
+from kvstore.gateway.lua import Call, Scripts
+from kvstore.gateway.lua_values import decoded
+from kvstore.gateway.requests import Command
+from kvstore.gateway.store import INTERNAL_ERROR, refusal
+from kvstore.model import WatchedKey
+from kvstore.redis import answers
+from kvstore.redis.database import Shared
+from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
+from kvstore.redis.numbers import integer
+from kvstore.redis.registry import COMMANDS
+from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
+from kvstore.redis.run import run_one
+from kvstore.work import TooMuchWork
+
+_EVAL = {b"EVAL": False, b"EVAL_RO": True}
+CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
+NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
+_TOO_LARGE = "ERR the reply is too large; ask for less at a time"
+
+_log = logging.getLogger("kvstore")
+
+
+class Part(Struct, array_like=True):
+    """The commands of one client, as in `Job` (`steps.py`)."""
+
+    database: int
+    protocol: int
+    steps: Sequence[Command]
+    keys: Sequence[bytes]
+
+
+class Run(Struct, array_like=True, tag=1):
+    """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`."""
+
+    root: bytes
+    seed: int
+    parts: list[Part]
+
+
+class Check(Struct, array_like=True, tag=2):
+    """Compile a script, or load a library. The outcome is `Checked` or `Failed`."""
+
+    code: bytes
+    is_library: bool
+
+
+class Question(Struct, array_like=True, tag=3):
+    """A question to the gateway. The answer is bytes.
+
+    | `kind` | the answer |
+    |---|---|
+    | `store` | what the store answers to the command `args`, which only reads |
+    | `libraries` | the packed libraries, or the bytes of an error |
+    | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`) |
+    """
+
+    kind: Literal["store", "libraries", "name", "number"]
+    args: Command = []
+    database: int = 0
+
+
+class Done(Struct, array_like=True, tag=4):
+    """The reply to each part, and the commands that write. The other fields are those of the `Copy`."""
+
+    replies: list[bytes]
+    commands: list[tuple[bytes, ...]]
+    watched: tuple[WatchedKey, ...]
+    requests: int
+    now_ms: int
+
+
+class Stale(Struct, array_like=True, tag=5):
+    """A key has changed while it was read. Run again."""
+
+
+class Checked(Struct, array_like=True, tag=6):
+    library: Library | None
+
+
+class Failed(Struct, array_like=True, tag=7):
+    """`reply` is an error for the client. `is_late` is true if the task was stopped because its time was over."""
+
+    reply: bytes
+    is_late: bool = False
+
+
+Task = Run | Check
+Outcome = Done | Stale | Checked | Failed
+Ask = Callable[[Question], bytes]
+
+
+def keys_of(args: Command) -> Sequence[bytes]:
+    """Return the keys that a call of a script or function names. Raises `CommandError`."""
+    if len(args) < 3:
+        raise wrong_count(args[0].decode(errors="replace"))
+    try:
+        count = integer(args[2])
+    except CommandError:
+        if args[0].upper() in CALL_FUNCTIONS:
+            raise CommandError("ERR Bad number of keys provided") from None
+        raise
+    if count > len(args) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    return args[3 : 3 + count]
+
+
+def carry_out(task: Task, scripts: Scripts, ask: Ask) -> Outcome:
+    """Do a task, and return its outcome. Raises `MemoryError`."""
+    try:
+        if isinstance(task, Run):
+            return _Runner(task, scripts, ask).run()
+        if task.is_library:
+            return Checked(scripts.check_library(task.code))
+        scripts.check(task.code)
+        return Checked(None)
+    except Changed:
+        return Stale()
+    except (RequestRefused, CommandError, TooMuchWork) as refused:
+        return Failed(error(refused.text))
+    except MemoryError:
+        raise
+    except Exception:
+        _log.exception("a script failed because of a bug")
+        return Failed(INTERNAL_ERROR)
+
+
+class _Runner:
+    def __init__(self, task: Run, scripts: Scripts, ask: Ask) -> None:
+        self._task = task
+        self._scripts = scripts
+        self._ask = ask
+        self._commands: list[tuple[bytes, ...]] = []
+        self._selected = 0  # the database that the store will use for the next command
+
+    def run(self) -> Done:
+        """Raises `Changed` and `RequestRefused`."""
+        task = self._task
+        copy = Copy(self._ask_store, task.root)
+        keys: dict[int, list[bytes]] = {}
+        for part in task.parts:
+            keys.setdefault(part.database, []).extend(part.keys)
+        for database, names in keys.items():  # even without names: the store refuses a client that has no rights
+            copy.load(database, list(dict.fromkeys(names)))
+        calls_functions = any(step[0].upper() in CALL_FUNCTIONS for part in task.parts for step in part.steps)
+        # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
+        libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if calls_functions else []
+        shared = Shared(copy, task.root, copy.now_ms, copy.now_ms, task.seed, writes=True)
+        all_replies, room_bytes = [], REPLY_BYTES_MAX
+        for part in task.parts:
+            shared.selected = shared.database(part.database)
+            replies = []
+            for step in part.steps:
+                reply = self._run_step(shared, libraries, step)
+                try:
+                    replies.append(encode_all([reply], part.protocol, room_bytes))
+                    room_bytes -= len(replies[-1])
+                except ReplyTooLarge:
+                    if len(task.parts) > 1:
+                        raise RequestRefused(_TOO_LARGE) from None  # alone, it may fit
+                    replies.append(error(_TOO_LARGE))
+            all_replies.append(b"".join(replies))
+        return Done(all_replies, self._commands, tuple(copy.watched.values()), copy.requests, copy.now_ms)
+
+    def _run_step(self, shared: Shared, libraries: list[Library], step: Command) -> Reply:
+        name, selected = step[0].upper(), shared.selected
+        call: Call = partial(self._call, shared)
+        if name in (b"EVALSHA", b"EVALSHA_RO"):
+            return CommandError(NO_SCRIPT)
+        if name not in _EVAL and name not in CALL_FUNCTIONS:
+            return call(step)
+        try:
+            if name in _EVAL:
+                keys = keys_of(step)
+                return self._scripts.run(step[1], keys, step[3 + len(keys) :], call, _EVAL[name])
+            library, function = find_function(libraries, step[1])
+            keys, is_read_only = keys_of(step), name == b"FCALL_RO"
+            return self._scripts.run_function(library.code, function, keys, step[3 + len(keys) :], call, is_read_only)
+        except CommandError as wrong:
+            return wrong
+        finally:
+            shared.selected = selected
+
+    def _call(self, shared: Shared, args: Command) -> Reply:
+        """Run a command on the copy. If it writes, note it for the store."""
+        number, place = shared.selected.number, WITH_CURSOR.get(args[0].upper())
+        if place is None or len(args) <= place:
+            reply = run_one(shared, args)
+        else:
+            reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
+            if isinstance(reply, list):
+                reply[0] = self._ask(Question("number", [reply[0]]))
+        command = COMMANDS.get(args[0].upper())
+        if command is not None and command.writes and not isinstance(reply, CommandError):
+            if self._selected != number:
+                self._selected = number
+                self._commands.append((b"SELECT", b"%d" % number))
+            self._commands.append(tuple(args))
+        return reply
+
+    def _ask_store(self, database: int, command: Command) -> Any:
+        """Run a command that reads on the store, and return its reply. Raises `TooLarge` and `RequestRefused`."""
+        reply = self._ask(Question("store", command, database))
+        if reply == answers.TOO_LARGE:
+            raise TooLarge
+        reader = hiredis.Reader()
+        reader.feed(_unless_error(refusal(reply) if reply[:1].isalpha() else reply))
+        return reader.gets()
+
+
+def _unless_error(answer: bytes) -> bytes:
+    """Return an answer of the gateway. Raises `RequestRefused` if it is an error."""
+    if answer[:1] == b"-":
+        raise RequestRefused(decoded(answer[1:].rstrip()))
+    return answer
