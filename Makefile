@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "make run         start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
@@ -28,6 +28,7 @@ help:
 	@echo "make redis-libraries  celery, django and others on the Redis gateway, while the leader is killed every 10 s"
 	@echo "make redis-suite Redis's own tests and those of fakeredis on the Redis gateway: does one fail that is not known to?"
 	@echo "make fuzz        both services from their own OpenAPI documents, as every kind of caller (MINUTES=20 SEED=1)"
+	@echo "make options     values at the edges for all options of all commands: does one end with a traceback?"
 	@echo "make security    try the attacks of docs/security.md on three nodes and the services (ATTACK=flood MINUTES=10 SEED=1)"
 	@echo "make audit       known vulnerabilities of the packages in constraints.txt"
 	@echo "make upgrade     a rolling upgrade under load from an earlier commit (FROM=HEAD~1 chooses which)"
@@ -165,6 +166,10 @@ COSTS_ALL = $(COSTS) --minutes $(MINUTES) --seed $(or $(SEED),1)
 costs: $(VENV)/installed-to-test
 	@echo "python -m tests.costs $(COSTS_ALL)"
 	@$(BIN)/python -m tests.costs $(COSTS_ALL)
+
+options: $(VENV)/installed-to-test
+	@echo "python -m tests.cluster.edge_values"
+	@$(BIN)/python -m tests.cluster.edge_values
 
 # ATTACK='eavesdrop flood' tries only these. Otherwise malformed HTTP and the packages follow.
 security: MINUTES = 1

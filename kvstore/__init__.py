@@ -159,6 +159,8 @@ def connect(
     Raises `ValueError` if an endpoint is malformed, or if there is none. Raises `StartupError` with the code
     `certificate_unusable`, `key_mismatch` or `file_not_private` if something is wrong with a file.
     """
+    if cluster_id and not (isinstance(cluster_id, str) and cluster_id.isascii() and len(cluster_id) <= 255):
+        raise ValueError("cluster_id must be the id of a cluster, as `kvstore status --output json` shows it")
     cluster = parse_cluster(
         endpoints, cluster_file=cluster_file, ca=ca, certificate=certificate, key=key, server_name=server_name
     )

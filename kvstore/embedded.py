@@ -48,6 +48,8 @@ class EmbeddedClient(DualClient):
     """A `Client` with a store of its own. Starting the client opens the store, and closing it closes the store."""
 
     def __init__(self, path: str, *, timeout_s: float, quota_bytes: int) -> None:
+        if not isinstance(quota_bytes, (int, float)) or not quota_bytes >= 0:  # this also refuses nan
+            raise ValueError(f"quota_bytes must be a number of bytes, or 0 for no limit, not {quota_bytes!r}")
         self._path = path
         self._quota_bytes = quota_bytes
         self._place = os.path.realpath(path)  # the same for all links that lead to the directory

@@ -18,6 +18,7 @@ try:
     from click.core import ParameterSource
 
     import kvstore
+    from services.options import check_options, drop_output, print_done
     from services.private_files import url_with_key
     from services.problems import Problem
     from services.tools.demo.flash_sale_command import flash_sale
@@ -127,12 +128,17 @@ def serving_options(default_port: int) -> Callable[[F], F]:
 class _Commands(click.Group):
     """Prints an expected error as one line, without a traceback."""
 
+    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
+        check_options(cmd)
+        super().add_command(cmd, name)
+
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except Problem as problem:
             raise click.ClickException(f"{problem.kind.title}: {problem.detail} [{problem.code}]") from None
-        except (kvstore.KvError, CannotServe, ValueError) as error:
+        except (kvstore.KvError, CannotServe, ValueError, OSError) as error:
+            drop_output()
             raise click.ClickException(str(error)) from None
 
 
@@ -349,15 +355,16 @@ def audit(endpoints: str, psp_url: str | None, provider: str | None, as_json: bo
     from services.payments.loading import load_provider
     from services.tools.audit.command import COULD_NOT, print_checks, run_audit
 
-    if list_checks:
-        print_checks()
-        return
     try:
+        if list_checks:
+            print_checks()
+            return
         opened = load_provider(provider, psp_url or "") if provider or psp_url else None
-    except CannotServe as error:
+        sys.exit(uvloop.run(run_audit(endpoints, opened, as_json=as_json)))
+    except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
+        drop_output()
         click.ClickException(str(error)).show()
         sys.exit(COULD_NOT)
-    sys.exit(uvloop.run(run_audit(endpoints, opened, as_json=as_json)))
 
 
 @main.command("sandbox-psp")
@@ -420,7 +427,7 @@ def create_staff(
         async with kvstore.connect(endpoints) as store:
             return (await create_account(store, email, password, name, age, Role(role), replace=replace)).id
 
-    click.echo(f"{role} account {uvloop.run(create())} for {email}")
+    print_done(f"{role} account {uvloop.run(create())} for {email}")
 
 
 @main.command()
@@ -449,7 +456,7 @@ def access(endpoints: str, programs: tuple[str, ...], directory: Path | None, dr
     if unknown:
         raise click.UsageError(f"there is no program {unknown[0]}; choose from {', '.join(RIGHTS)}")
     for line in uvloop.run(give_access(endpoints, programs, directory, drops_old=drop_old)):
-        click.echo(line)
+        print_done(line)
 
 
 @main.command()
@@ -463,7 +470,7 @@ def encrypt(endpoints: str) -> None:
 
     from services.apps.customer_keys import begin_to_encrypt
 
-    click.echo(uvloop.run(begin_to_encrypt(endpoints)))
+    print_done(uvloop.run(begin_to_encrypt(endpoints)))
 
 
 @main.command("rotate-master-key")
@@ -477,7 +484,7 @@ def rotate_master_key(endpoints: str) -> None:
 
     from services.apps.customer_keys import rotate_master_key as rotate
 
-    click.echo(uvloop.run(rotate(endpoints)))
+    print_done(uvloop.run(rotate(endpoints)))
 
 
 @main.command("rotate-keys")
@@ -499,7 +506,7 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
         async with kvstore.connect(endpoints) as store:
             return await rotate(store, drop_old=drop_old)
 
-    click.echo(f"Within a minute, all processes sign tokens with key {uvloop.run(rotated())}.")
+    print_done(f"Within a minute, all processes sign tokens with key {uvloop.run(rotated())}.")
 
 
 @main.command()

@@ -56,8 +56,12 @@ def sync_directory(directory: Path) -> None:
 
 
 def variable(name: str) -> str:
-    """Return an environment variable without the spaces around it. Returns an empty text if it is not set."""
-    return os.environ.get(name, "").strip()
+    """Return an environment variable without the spaces around it. Returns an empty text if it is not set. Raises
+    `kvstore.StartupError` if it is not UTF-8."""
+    value = os.environ.get(name, "").strip()
+    if any("\udc80" <= character <= "\udcff" for character in value):  # this is how Python keeps other bytes
+        raise kvstore.StartupError(f"{name} is not UTF-8: set it to a text")
+    return value
 
 
 def secret_file(name: str) -> Path:

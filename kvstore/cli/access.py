@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore.cli.options import (
+    BYTES,
     AbsolutePath,
     Connection,
     NodeName,
@@ -20,7 +22,7 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import as_json, for_people, print_json, print_result, print_table, say, to_bytes
+from kvstore.cli.text import as_json, check_output, for_people, print_json, print_result, print_table, say, to_bytes
 from kvstore.client.access import new_secret
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES, Cluster, Credentials, parse_cluster
@@ -54,13 +56,18 @@ def group() -> None:
 
 def rights_options(command: F) -> F:
     """Add the options for rights. The command gets `read`, `write` and `read_write`, as bytes, and `admin`."""
+    prefixes = partial(click.option, multiple=True, type=BYTES, metavar="PREFIX")
     for option in (
         click.option("--admin", is_flag=True, help="Allow everything: members, access keys, backups, all records."),
         click.option(
-            "--write", multiple=True, metavar="PREFIX", help="Allow to put these records, but not to read them."
+            "--write",
+            multiple=True,
+            type=BYTES,
+            metavar="PREFIX",
+            help="Allow to put these records, but not to read them.",
         ),
-        click.option("--read", multiple=True, metavar="PREFIX", help="Allow to read and watch these records."),
-        click.option("--read-write", multiple=True, metavar="PREFIX", help="Allow to read and change these records."),
+        prefixes("--read", help="Allow to read and watch these records."),
+        prefixes("--read-write", help="Allow to read and change these records."),
     ):
         command = option(command)
     return encoding_option(command)
@@ -167,6 +174,7 @@ async def _made_sure(
 def _show_secret(cluster: Cluster, name: str, secret: str, output: str) -> None:
     url = cluster.url(Credentials(name, secret))
     print_result(output, {"name": name, "secret": secret, "url": url}, f"{VARIABLES[0]}={url}")
+    check_output(needs_reader=True, advice=f"So nobody knows the new secret of {name}: see `kvstore access --help`.")
 
 
 @group.command()

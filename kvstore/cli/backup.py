@@ -16,24 +16,26 @@ from msgspec.structs import asdict
 
 from kvstore.cli.nodes import parse_peers, token_option
 from kvstore.cli.options import AbsolutePath, Connection, connection_options, output_option
-from kvstore.cli.text import as_json, print_json, print_result, print_table, progress, say
-from kvstore.client.backup import back_up_to
+from kvstore.cli.text import as_json, binary_output, print_json, print_result, print_table, progress, say
+from kvstore.client.backup import back_up_into, back_up_to
 from kvstore.client.client import Client
 from kvstore.client.verify import ReplicaDigest
 from kvstore.client.verify import verify as compare
 from kvstore.errors import Refused, StartupError
 from kvstore.limits import EMBEDDED_NODE
-from kvstore.model import Member
+from kvstore.model import BackupResult, Member
 from kvstore.system.encryption import decrypting, is_encrypted
 from kvstore.system.private import check_private
 
 DIFFERS, NOT_COMPARED = 1, 3
 # Clocks of two machines may differ by this much without a warning.
 _CLOCKS_DIFFER_S = 60
+# Under its other names, --force would replace the link in /dev by a file.
+_STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
 
 
 @click.command()
-@click.argument("file", type=AbsolutePath(dir_okay=False))
+@click.argument("file", type=AbsolutePath(dir_okay=False, allow_dash=True))
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @click.option(
     "--recipient",
@@ -50,6 +52,7 @@ def backup(file: str, force: bool, recipients: tuple[str, ...], output: str, con
     \b
       kvstore backup shop.backup
       kvstore restore shop.backup --data-dir shop.data
+      kvstore backup - | ssh vault 'cat > shop.backup'
 
     The file holds all records and leases, as they are at one revision. It does not hold older revisions, sessions and
     members. Only you can read it: keep it so, because it holds everything, or encrypt it with --recipient. The cluster
@@ -57,6 +60,9 @@ def backup(file: str, force: bool, recipients: tuple[str, ...], output: str, con
 
     FILE appears when it is complete and on the disk. Until then it is called FILE.*.part. If the command was killed,
     you can delete that file.
+
+    If FILE is -, the backup goes to standard output, and the summary to standard error. After an error that output is
+    incomplete, and `kvstore restore` refuses it. A shell only tells you of the error with `set -o pipefail`.
 
     \b
     Exit code 0: done.
@@ -66,24 +72,36 @@ def backup(file: str, force: bool, recipients: tuple[str, ...], output: str, con
 
     After an error, FILE is as it was, unless the message says otherwise.
     """
-    if os.path.exists(file) and not os.path.isfile(file):
-        raise click.UsageError(f"{file!r} is not a file; choose another name")
-    if os.path.exists(file) and not force:
+    is_stream = file in _STANDARD_OUTPUT
+    if is_stream:
+        if sys.stdout.isatty():
+            raise click.UsageError("a backup cannot go to a terminal; name a file, or pipe it to another program")
+    elif os.path.exists(file) and not os.path.isfile(file):
+        raise click.UsageError(f"{file!r} is not a file; choose another name, or - for standard output")
+    elif os.path.exists(file) and not force:
         raise click.UsageError(f"{file} exists already; choose another name, or pass --force")
-    with _disk_may_fail(f"write {file}"), progress("MiB") as report:
+    name = "standard output" if is_stream else file
+    with _disk_may_fail(f"write {name}"), progress("MiB") as report:
 
         def done(done_bytes: int, all_bytes: int) -> None:
             report(done_bytes >> 20, all_bytes >> 20)
 
-        made = connection.call(
-            lambda client: back_up_to(client, file, overwrite=force, progress=done, recipients=recipients)
-        )
+        async def write(client: Client) -> BackupResult:
+            if is_stream:
+                return await back_up_into(client, binary_output(), done, recipients)
+            return await back_up_to(client, file, overwrite=force, progress=done, recipients=recipients)
+
+        made = connection.call(write)
     digest = made.digest.hex()
     text = (
-        f"{file}: {made.records} records and {made.leases} leases at revision {made.revision}, {made.size_bytes} "
+        f"{name}: {made.records} records and {made.leases} leases at revision {made.revision}, {made.size_bytes} "
         f"bytes, digest {digest}"
     )
-    print_result(output, {"file": file, **asdict(made), "digest": digest}, text)
+    document = {"file": file, **asdict(made), "digest": digest}
+    if is_stream:
+        say(json.dumps(document) if output == "json" else text, err=True)
+    else:
+        print_result(output, document, text)
 
 
 @contextmanager
@@ -100,7 +118,7 @@ def _disk_may_fail(what: str) -> Iterator[None]:
 
 
 @click.command()
-@click.argument("file", type=AbsolutePath(exists=True, dir_okay=False))
+@click.argument("file", type=AbsolutePath(exists=True, dir_okay=False, allow_dash=True))
 @click.option(
     "--name",
     help="The node that the directory is for. Without it, the directory is for `kvstore.open_embedded`.",
@@ -138,6 +156,7 @@ def restore(
 
     \b
       kvstore restore shop.backup --data-dir shop.data
+      ssh vault cat shop.backup | kvstore restore - --data-dir shop.data
 
     For a cluster of one node:
 
@@ -169,12 +188,13 @@ def restore(
         name = EMBEDDED_NODE
     members = parse_peers(peers) if peers is not None else (Member(name, "", "", "", True),)
     try:
-        check_private(file)
+        if file != "-":
+            check_private(file)
     except StartupError as error:  # a restore is urgent, so this is only a warning
         say(f"warning: {error.message}", err=True)
     with (
         _disk_may_fail(f"restore {file} to {data_dir}"),
-        open(file, "rb") as opened,
+        open(sys.stdin.fileno() if file == "-" else file, "rb", closefd=file != "-") as opened,
         _clear(opened, identity) as clear,
         progress("records") as report,
     ):

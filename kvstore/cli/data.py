@@ -12,6 +12,7 @@ import click
 from kvstore import model
 from kvstore.cli import txn_text
 from kvstore.cli.options import (
+    BYTES,
     Connection,
     DataCommand,
     Integer,
@@ -33,7 +34,7 @@ from kvstore.cli.text import (
 )
 from kvstore.client.client import Client
 from kvstore.client.transaction import key_after
-from kvstore.errors import Refused
+from kvstore.errors import KvError, OutcomeUnknown, Refused
 
 NOT_FOUND = 6
 
@@ -192,15 +193,24 @@ async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> mode
     """Delete a range page by page. Returns how many records were deleted.
 
     A page fits into one result, so one request may delete it. Keys that others write meanwhile are also deleted if they
-    come after the current page.
+    come after the current page. If it fails after the first page, it raises `OutcomeUnknown`: the other errors would
+    say that nothing has changed.
     """
     deleted = 0
     while True:
-        page = await client.range(start, end)
-        if not page.records:
-            return model.DeleteResult(page.revision, deleted)
-        after = key_after(page.records[-1].key)
-        piece = await client.delete(start, after)
+        try:
+            page = await client.range(start, end)
+            if not page.records:
+                return model.DeleteResult(page.revision, deleted)
+            after = key_after(page.records[-1].key)
+            piece = await client.delete(start, after)
+        except KvError as error:
+            if not deleted:
+                raise
+            raise OutcomeUnknown(
+                f"at least {deleted:,} records are deleted, and others may be left. Run the command again for the "
+                f"rest. It has stopped at this error: [{error.code}] {error.message}"
+            ) from error
         deleted += piece.deleted
         if not page.more:
             return model.DeleteResult(piece.revision, deleted)
@@ -211,7 +221,7 @@ async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> mode
 @click.argument("key", required=False)
 @click.argument("end", required=False)
 @click.option("--prefix", is_flag=True, help="List every key that starts with KEY.")
-@click.option("--after", help="Continue after this key (with --reverse: before it).")
+@click.option("--after", type=BYTES, metavar="KEY", help="Continue after this key (with --reverse: before it).")
 @click.option("--limit", type=Integer(0), default=0, help="List at most this many keys.")
 @click.option("--keys-only", is_flag=True, help="Print only the keys, one on each line.")
 @click.option("--count-only", is_flag=True, help="Print only the number of keys.")

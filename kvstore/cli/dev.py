@@ -25,11 +25,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import click
 from msgspec import Struct
 
 import kvstore
-from kvstore.cli.text import ReaderGone, say
+from kvstore.cli.text import OutputLost, check_output, say
 from kvstore.client.url import VARIABLES
 from kvstore.errors import KvError, StartupError
 from kvstore.server.identity import meta_of
@@ -312,8 +311,9 @@ class Supervisor:
 
     def _write(self, line: str) -> None:
         # A line that cannot be written is lost, because the cluster must survive a full disk.
-        with contextlib.suppress(ReaderGone, click.ClickException):
+        with contextlib.suppress(OutputLost):
             say(line)
+            check_output()
 
 
 def run_dev(options: DevOptions) -> int:

@@ -16,7 +16,7 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import as_json, for_people, print_json, print_result, say
+from kvstore.cli.text import as_json, for_people, is_output_lost, print_json, print_result, say
 from kvstore.client.client import Client
 from kvstore.errors import Refused
 
@@ -82,7 +82,7 @@ def watch(
                     kind = "delete" if event.deleted else "put"
                     print_json({"type": kind, **as_json(event, encoding)}, on_one_line=True)
                 shown += 1
-                if shown == count:
+                if shown == count or is_output_lost():
                     return
 
     connection.call(follow)

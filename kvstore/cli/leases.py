@@ -8,7 +8,7 @@ import click
 
 from kvstore import model
 from kvstore.cli.options import Connection, Integer, Number, connection_options, encoding_option, output_option
-from kvstore.cli.text import as_json, for_people, print_json, print_result, say
+from kvstore.cli.text import as_json, check_output, for_people, print_json, print_result, say
 from kvstore.client.client import Client
 from kvstore.client.lease import keep_alive as kept_alive
 
@@ -87,6 +87,7 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
             print_result(output, {"lease": kept.lease, "ttl_ms": kept.ttl_ms}, text)
             if once:
                 return
+            check_output(needs_reader=True, advice="It does not keep the lease alive any longer.")
 
     connection.call(keep)
 

@@ -6,9 +6,10 @@ The exit codes are stable, so scripts can rely on them:
     1    refused: nothing changed, and the same command would fail again
     2    wrong usage of this command
     3    unavailable: nothing changed, and the same command may succeed later (`status`, `health`: the cluster is)
-    4    outcome unknown: the change may have taken effect; look before you repeat it
+    4    outcome unknown: the change may have taken effect, or a part of it; look before you repeat it
     5    cannot start: a node refused to start, or a package is not installed
     6    not found: `get` found no such key
+    7    done, but the output could not be written
     70   a bug in kvstore
     130  interrupted
 
@@ -26,7 +27,8 @@ from typing import NoReturn
 
 import click
 
-from kvstore.cli.text import ReaderGone, say
+from kvstore.cli.options import refuse_broken_text
+from kvstore.cli.text import OutputLost, check_output, say
 from kvstore.client.url import VARIABLES
 from kvstore.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
 from kvstore.installed import not_installed, version
@@ -44,6 +46,7 @@ Exit codes:
   4    outcome unknown: the change may have taken effect; look before you repeat it
   5    a node refused to start, or a package is missing
   6    no such key
+  7    done, but the output could not be written
   70   a bug in kvstore
   130  interrupted"""
 
@@ -97,7 +100,7 @@ class Commands(click.Group):
                     commands: tuple[click.Command, ...] = importlib.import_module(f"kvstore.cli.{module}").COMMANDS
                 except ModuleNotFoundError as missing:
                     return _without_package(cmd_name, missing)
-                return next(command for command in commands if command.name == cmd_name)
+                return refuse_broken_text(next(command for command in commands if command.name == cmd_name))
         return None
 
 
@@ -184,6 +187,16 @@ def _show_usage(error: click.ClickException) -> None:
 
 def run(arguments: list[str] | None = None) -> int:
     """Run the command and return its exit code."""
+    code = _run(arguments)
+    try:
+        check_output()
+    except OutputLost as lost:
+        _show_usage(lost)
+        return code or lost.exit_code
+    return code
+
+
+def _run(arguments: list[str] | None) -> int:
     try:
         result = cli.main(args=arguments, prog_name="kvstore", standalone_mode=False)
     except KvError as error:
@@ -194,8 +207,9 @@ def run(arguments: list[str] | None = None) -> int:
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
-    except ReaderGone:
-        return 0
+    except OSError as error:  # a file or a stream that the user has named, and that the command cannot use
+        _show_usage(click.ClickException(str(error)))
+        return REFUSED
     except Exception as error:
         missing = not_installed(error) if isinstance(error, ModuleNotFoundError) else None
         if missing is not None:
@@ -208,14 +222,19 @@ def run(arguments: list[str] | None = None) -> int:
 
 
 def main() -> NoReturn:
+    # If a stream is closed (`>&-`), Python has None for it. This stand-in fails at each use, as the closed one would.
+    for name, mode, flags in (("stdin", "r", os.O_WRONLY), ("stdout", "w", os.O_RDONLY), ("stderr", "w", os.O_WRONLY)):
+        if getattr(sys, name) is None:
+            setattr(sys, name, os.fdopen(os.open(os.devnull, flags), mode))
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # the locale may not know every character
     code = run()
-    try:
-        sys.stdout.flush()
-    except OSError:  # nobody reads the output any more
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:  # the exit code has told that. Python would try again, and then exit with 120
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     sys.exit(code)
 
 

@@ -16,11 +16,14 @@ import kvstore
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES
 from kvstore.errors import StartupError
+from kvstore.model import INT64_MAX, INT64_MIN
 from kvstore.system.paths import absolute_path
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
+# The type of an option whose value is a key or a part of one. It may have any bytes, and not only those of UTF-8.
+BYTES = click.UNPROCESSED
 
 # A number that begins with a dash. None of its letters is a short option; otherwise click would take it for one.
 _NUMBER = re.compile(r"-\.?[0-9][0-9._,eE+-]*")
@@ -117,16 +120,26 @@ class Number(click.ParamType[float]):
 
 
 class Integer(Number):
-    """A whole number within bounds."""
+    """A whole number within bounds. Without them, it must fit into 64 bits, as all numbers in a request."""
 
     name = "integer"
     _parse = int
 
+    def __init__(self, least: int = INT64_MIN, most: int = INT64_MAX) -> None:
+        super().__init__(least, most)
+
 
 class AbsolutePath(click.Path):
-    """A path. The command gets it as an absolute path, so it stays right if the working directory changes."""
+    """A path. The command gets it as an absolute path, so it stays right if the working directory changes.
+
+    With `allow_dash`, the command gets "-" for a standard stream. Otherwise "-" is refused: nobody means such a file.
+    """
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> str:
+        if value == "-":
+            if not self.allow_dash:
+                self.fail("this cannot be standard input or output; for a file with this name, write ./-", param, ctx)
+            return "-"
         try:
             path = absolute_path(value)
         except StartupError as error:
@@ -134,17 +147,35 @@ class AbsolutePath(click.Path):
         return os.fsdecode(super().convert(path, param, ctx))
 
 
-class NodeName(click.ParamType[str]):
-    """The name of a node. It must be valid UTF-8, because it is sent as such."""
+class Text(click.ParamType[str]):
+    """A text. It must be valid UTF-8, because it is sent and stored as such."""
 
-    name = "name"
+    name = "text"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         try:
             str(value).encode()
         except UnicodeEncodeError:
-            self.fail(f"{value!r} is not UTF-8", param, ctx)
+            self.fail("this text is not UTF-8", param, ctx)  # it is not repeated, because it may have a secret
         return str(value)
+
+
+class NodeName(Text):
+    """The name of a node."""
+
+    name = "name"
+
+
+def refuse_broken_text(command: click.Command) -> click.Command:
+    """Give the type `Text` to all parameters of a command and its subcommands that have no type. Returns the command.
+
+    The arguments of a `DataCommand` stay as they are, because keys and values may have any bytes."""
+    for param in command.params:
+        if param.type is click.STRING and not (isinstance(command, DataCommand) and isinstance(param, click.Argument)):
+            param.type = Text()
+    for below in command.commands.values() if isinstance(command, click.Group) else ():
+        refuse_broken_text(below)
+    return command
 
 
 class Connection:

@@ -56,6 +56,7 @@ def redis(
     try:
         cluster = parse_cluster(endpoints)
         host, _ = split_address(listen, port_min=0)
+        gateway = Gateway(connect_to(cluster), cluster.credentials, needs_auth=needs_auth)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if certificate is None and not is_loopback(host):
@@ -63,7 +64,6 @@ def redis(
             f"{listen} can be reached from other machines: pass --certificate, so that nobody can read along",
             code="address_not_loopback",
         )
-    gateway = Gateway(connect_to(cluster), cluster.credentials, needs_auth=needs_auth)
     raise_limit()
     encrypt = None
     if certificate is not None:

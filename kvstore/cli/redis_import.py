@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 import click
 from msgspec import Struct
 
-from kvstore.cli.options import output_option
+from kvstore.cli.options import BYTES, output_option
 from kvstore.cli.text import as_json, for_people, print_json, print_table, progress, say
 from kvstore.model import DATABASES
 
@@ -49,7 +49,7 @@ class Failure(Struct, frozen=True):
     metavar="HOST:PORT",
     help="The gateway of the store, which `kvstore redis` starts. It may also be a URL.",
 )
-@click.option("--match", default="*", metavar="PATTERN", help="Copy only keys that fit, such as 'user:*'.")
+@click.option("--match", type=BYTES, default="*", metavar="PATTERN", help="Copy only keys that fit, such as 'user:*'.")
 @click.option("--replace", "replaces", is_flag=True, help="Replace keys that the store has already.")
 @output_option
 def import_(source: str, target: str, match: str, replaces: bool, output: str) -> int:
@@ -97,6 +97,7 @@ class _Address:
             path = "" if parts.scheme == "unix" else parts.path.strip("/")
             number = parse_qs(parts.query).get("db", [path])[0]  # redis-py also prefers the parameter
             self.database = int(number) if number else None
+            (parts.hostname or "").encode("idna")  # as the look-up of the name will do
         except ValueError:  # its text may repeat a part of the password
             raise click.UsageError("write the address as redis://HOST:PORT/DATABASE; a database is a number") from None
         if parts.password and any(parts.password in argument for argument in sys.argv):

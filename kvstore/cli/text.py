@@ -16,7 +16,7 @@ import sys
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Any, BinaryIO, Protocol
 
 import click
 from msgspec import Struct
@@ -39,8 +39,34 @@ class Report(Protocol):
         changed."""
 
 
-class ReaderGone(Exception):
-    """Nobody reads the output any more, as after `kvstore range | head`."""
+class OutputLost(click.ClickException):
+    """The command has done its work, but its output could not be written."""
+
+    exit_code = 7
+
+
+class _Output:
+    """Standard output. A failed write does not end the command: its exit code must still say what it has done."""
+
+    failure: OSError | None = None
+
+
+def is_output_lost() -> bool:
+    """Return whether a write to standard output has failed. A command without an end asks this."""
+    return _Output.failure is not None
+
+
+def check_output(*, needs_reader: bool = False, advice: str = "") -> None:
+    """Raise `OutputLost` if a write to standard output has failed since the last call. A reader that has left, as in
+    `kvstore range | head`, only counts with `needs_reader`."""
+    failure, _Output.failure = _Output.failure, None
+    if failure is not None and (needs_reader or not isinstance(failure, BrokenPipeError)):
+        raise OutputLost(f"the command has done its work, but cannot write the output: {failure}. {advice}".strip())
+
+
+def binary_output() -> BinaryIO:
+    """Return standard output for a stream of bytes. Its errors are the caller's to handle."""
+    return sys.stdout.buffer
 
 
 def to_bytes(text: str, encoding: str) -> bytes:
@@ -87,27 +113,23 @@ def shown(text: str, keep: str = "") -> str:
 
 def say(text: str, *, head: str = "", err: bool = False, keep: str = "") -> None:
     """Print a line: `head`, which may have colours, and then `text`, which is escaped except for the characters in
-    `keep`.
-
-    Raises `ReaderGone`, and `click.ClickException` if the output cannot be written.
-    """
+    `keep`. If that fails, `check_output` tells later."""
     _print(head + shown(text, keep), err=err)
 
 
 def write_bytes(data: bytes) -> None:
-    """Write bytes to standard output as they are, and nothing else. Raises the same errors as `say`."""
+    """Write bytes to standard output as they are, and nothing else."""
     _print(data, end=False)
 
 
 def _print(data: str | bytes, *, err: bool = False, end: bool = True) -> None:
+    if is_output_lost() and not err:
+        return  # a later line would hide the gap
     try:
         click.echo(data, nl=end, err=err, color=False if os.environ.get("NO_COLOR") else None)
-    except BrokenPipeError:
-        if not err:
-            raise ReaderGone from None
     except OSError as error:
         if not err:  # an error on standard error cannot be reported anywhere
-            raise click.ClickException(f"cannot write the output: {error}") from None
+            _Output.failure = error
 
 
 def as_json(data: object, encoding: str = "utf8") -> Any:

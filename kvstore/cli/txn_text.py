@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import json
 from typing import Any, Union
 
 import click
@@ -133,9 +134,17 @@ _TARGETS = {target.name.lower(): target for target in model.Target}
 def parse(text: bytes) -> model.Txn:
     """Return the transaction in a JSON text. Raises `click.UsageError`, which says where the text is wrong."""
     try:
-        return _txn(msgspec.json.decode(text, type=_Txn))
+        given = msgspec.json.decode(text, type=_Txn)
+        json.loads(text, object_pairs_hook=_check_names)
+        return _txn(given)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise click.UsageError(f"not a valid transaction: {error}") from None
+
+
+def _check_names(members: list[tuple[str, object]]) -> None:
+    """Refuse an object that has a name twice. Otherwise a second "compare" would silently replace the first."""
+    if len(dict(members)) < len(members):
+        raise msgspec.DecodeError("an object has the same name twice")
 
 
 def _txn(given: _Txn) -> model.Txn:

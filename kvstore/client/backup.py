@@ -6,10 +6,11 @@ import asyncio
 import errno
 import os
 import secrets
+import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, nullcontext
 from itertools import cycle
-from typing import Any, BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
@@ -113,6 +114,27 @@ async def back_up_to(
         await asyncio.to_thread(os.fsync, opened.fileno())  # for a large file, the disk may take seconds
     _sync_directory_of(place)
     return made
+
+
+async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, recipients: Sequence[str]) -> BackupResult:
+    """Write a backup into an open stream, such as standard output. Nothing that was written is taken back, so the
+    backup cannot start again with another node once its first page has come. Raises `OSError` if a write fails."""
+    with encrypting(stream, recipients) if recipients else nullcontext(stream) as clear:
+        made = await back_up(client, cast(BinaryIO, _ForwardOnly(clear)), version(), progress)
+    stream.flush()
+    if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+        await asyncio.to_thread(os.fsync, stream.fileno())
+    return made
+
+
+class _ForwardOnly:
+    """Hides that a stream can seek. After `>> FILE`, its position is 0 although the file has other data."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self.write = stream.write
+
+    def seekable(self) -> bool:
+        return False
 
 
 class Source(Protocol):

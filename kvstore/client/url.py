@@ -90,6 +90,9 @@ def parse_cluster(text: str | None, **more: str) -> Cluster:
     """
     if text is None:
         text = next(filter(None, map(os.environ.get, VARIABLES)), "")
+    for name, value in {"endpoints": text, **more}.items():
+        if not isinstance(value or "", (str, os.PathLike) if name in more else str):
+            raise TypeError(f"{name} must be a str, not {type(value).__name__}")
     text = text.strip()
     given: dict[str, Any] = {name: value for name, value in more.items() if value}
     if not text.startswith(SCHEME):

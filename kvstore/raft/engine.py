@@ -222,6 +222,7 @@ class Engine:
             # The engine draws its own election deadlines from these two. Each is overwritten before it takes effect.
             raftMinTimeout=quorum_timeout_s,
             raftMaxTimeout=2 * quorum_timeout_s,
+            connectionTimeout=2 * quorum_timeout_s,  # for its own transport. It refuses less than raftMaxTimeout
         )
         self._core = core = module.SyncObj(
             self._node(name), [], conf, transport=_EmittingTransport(emit), nodeClass=Node

@@ -23,7 +23,8 @@ _PIECE_BYTES = 64 * 1024
 
 def is_encrypted(file: BufferedReader) -> bool:
     """Return whether a file is encrypted. It must be at its beginning, and stays there."""
-    return file.peek(len(_MAGIC)).startswith(_MAGIC)
+    begun = file.peek(len(_MAGIC))[: len(_MAGIC)]  # a pipe may have fewer bytes so far
+    return bool(begun) and _MAGIC.startswith(begun)
 
 
 @contextmanager

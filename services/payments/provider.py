@@ -31,6 +31,7 @@ TOKEN_CHARS_MAX: Final = 200
 LIST_MAX: Final = 100
 
 _CURRENCY: Final = re.compile(r"\A[A-Z]{3}\Z")
+_EVENT_CHARS_MAX: Final = 255  # the id becomes a part of a key in the store. Real providers need some 40
 _KEY: Final = re.compile(r"\A[0-9]{1,16}:[0-9]{1,6}:[a-z]{4,9}(-[0-9]{1,6})?\Z")
 
 
@@ -226,13 +227,23 @@ class WebhookEvent(Struct, frozen=True):
 
     A charge may also change without a request of the shop: by a refund or a void at the provider's own desk, by a
     chargeback, or because an authorisation lapsed. Then `key` is the key of the authorisation. `id` is the same each
-    time the event is delivered. `kind` is the provider's own word, for logs."""
+    time the event is delivered. `kind` is the provider's own word, for logs.
+
+    Raises `InvalidWebhook` if the shop cannot store the event, whichever adapter makes it."""
 
     id: str
     kind: str
     key: str
     charge_id: str
     created_ms: int
+
+    def __post_init__(self) -> None:
+        texts = (self.id, self.kind)
+        if not self.id or not all(len(text) <= _EVENT_CHARS_MAX and text.isprintable() for text in texts):
+            detail = f"An event has an id and a kind of at most {_EVENT_CHARS_MAX} printable characters each"
+            raise InvalidWebhook("body_invalid", detail)
+        if not is_request_key(self.key):
+            raise InvalidWebhook("body_invalid", "The event is not about a request of this shop")
 
 
 class InvalidWebhook(Exception):

@@ -43,6 +43,7 @@ from services.payments.provider import (
     WebhookEvent,
     is_request_key,
 )
+from services.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
 TIMEOUT_S: Final = 10.0
@@ -113,6 +114,7 @@ class _Event(Struct, frozen=True):
     charge_key: str = ""
 
 
+_event_decoder = msgspec.json.Decoder(_Event)
 T = TypeVar("T")
 
 
@@ -179,8 +181,8 @@ class SandboxProvider:
     def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> WebhookEvent | None:
         signatures.check(headers.get(SIGNATURE_HEADER), self._secrets, body, now_s)
         try:
-            event = msgspec.json.decode(body, type=_Event)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            event = decode_strictly(_event_decoder, body)
+        except msgspec.DecodeError as error:
             raise InvalidWebhook("body_invalid", str(error)[:200]) from None
         # An operation that a person made at the provider's desk has another key. Then use the key of the charge. If
         # that is not a key of the shop either, the charge belongs to another program with the same account.
@@ -271,14 +273,14 @@ def _decode(raw: bytes, kind: type[T]) -> T:
     """Return the decoded body. Raises `ProviderUnknown` if it cannot be read: then nobody knows what happened."""
     try:
         return msgspec.json.decode(raw, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProviderUnknown("answer_invalid", str(error)[:200]) from None
 
 
 def _error(raw: bytes) -> _ErrorDetail | None:
     try:
         return msgspec.json.decode(raw, type=_Error).error
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 
 

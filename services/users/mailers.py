@@ -65,7 +65,7 @@ class FileMailer:
     """Writes each mail to a JSON file, named by the mail's id. A second mail with the same id replaces the file."""
 
     def __init__(self, directory: str | Path) -> None:
-        self._directory = Path(directory).expanduser().absolute()  # absolute, because the working directory may change
+        self._directory = Path(os.path.expanduser(directory)).absolute()  # the working directory may change
 
     async def send(self, mail: Mail) -> None:
         await asyncio.to_thread(self._write, mail)

@@ -14,6 +14,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from services.problems import FieldError, Problem
+from services.strict_json import decode_strictly
 from services.web.in_flight import read_body
 
 BODY_BYTES_MAX = 64 * 1024  # an order with 100 lines has 10 KiB, and all other bodies are smaller
@@ -67,14 +68,14 @@ class BodyReader(Generic[B]):
         return self.decode(await read_body(request))
 
     def decode(self, raw: bytes) -> B:
-        """Decode a body. Raises `Problem`: `malformed_json` if it is not JSON, `invalid_body` if it breaks a rule of
-        its type."""
+        """Decode a body. Raises `Problem`: `malformed_json` if it is not JSON or has a name twice, `invalid_body` if it
+        breaks a rule of its type."""
         try:
-            return self._decoder.decode(raw)
+            return decode_strictly(self._decoder, raw)
         except msgspec.ValidationError as error:
             field = field_error(str(error), "body")
             raise Problem("invalid_body", _sentence(field), errors=(field,)) from None
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except msgspec.DecodeError as error:
             raise Problem("malformed_json", str(error)[:_MESSAGE_CHARS_MAX]) from None
 
 

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 import aiohttp
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 from aiohttp.web_protocol import RequestHandler
 
 import kvstore
@@ -37,6 +37,8 @@ DESCRIPTORS_MAX: Final = 16_384
 _OWN_SHARE: Final = 4
 # Browsers open a connection in advance, and use it within seconds. Later requests have the time of an idle connection.
 HEADERS_S: Final = 20.0
+# Ours have 200 at most. aiohttp's router needs 20 ms of the processor for a path with 8,000 slashes.
+PATH_CHARS_MAX: Final = 1_000
 # The largest answers have some 800 KiB. A client that needs longer reads less than 14 KiB a second.
 UNREAD_S: Final = 60.0
 UNREAD_MAX: Final = 256  # together they hold 200 MiB at most
@@ -201,7 +203,25 @@ class Server(web.Server):
 
     def refuse(self, request: web.BaseRequest) -> web.StreamResponse | None:
         """Return an answer if the application must not see this request, otherwise None."""
-        return None
+        why = why_refused(request)
+        if not why:
+            return None
+        response = web.Response(status=400, text=why)
+        response.force_close()  # a proxy may disagree about where this request ends
+        return response
+
+
+def why_refused(request: web.BaseRequest) -> str:
+    """Return why the application must not see this request, or an empty text."""
+    if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
+        return f"A path has at most {PATH_CHARS_MAX} characters"
+    coding = request.headers.get("Transfer-Encoding")
+    # Otherwise, an attacker could hide a second request in the body (request smuggling).
+    if coding is not None and (coding.lower() != "chunked" or request.version < HttpVersion11):
+        return "The only Transfer-Encoding is chunked, and it needs HTTP/1.1"
+    if request.headers.get("Expect", "100-continue").lower() != "100-continue":
+        return "Expect can only be 100-continue"
+    return ""
 
 
 class BoundedRunner(web.AppRunner):

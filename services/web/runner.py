@@ -3,7 +3,7 @@
 - aiohttp's parser refuses a request with a broken or too long header, or bytes that are not HTTP. No middleware sees
   such a request, and aiohttp would answer in plain text. Here the answer is a problem body, as for every other error.
 - Some requests pass the parser, but would cost too much, or mean one thing to a proxy and another one to this service
-  (`_why_refused`).
+  (`why_refused` in `connections.py`).
 """
 
 from __future__ import annotations
@@ -11,17 +11,15 @@ from __future__ import annotations
 from typing import Final
 
 import structlog
-from aiohttp import HttpVersion11, web
+from aiohttp import web
 
 from services.problems import Problem
 from services.web.answers import NOTES, Notes, add_headers, new_request_id, problem_response
-from services.web.connections import BoundedRunner, Connection, Server
+from services.web.connections import BoundedRunner, Connection, Server, why_refused
 
 GRACE_S: Final = 10.0  # the time that requests have to finish when the service stops. The store's timeout is 5 s
 KEEPALIVE_S: Final = 75.0
 LINGER_S: Final = 2.0  # a client that is refused while it still sends its body has this time to read the answer
-# Ours have 200 at most. aiohttp's router needs 20 ms of the processor for a path with 8,000 slashes.
-PATH_CHARS_MAX: Final = 1_000
 
 log = structlog.get_logger("services")
 
@@ -49,26 +47,13 @@ class _Server(Server):
         return _Connection(self, loop=self._loop, **self._kwargs)
 
     def refuse(self, request: web.BaseRequest) -> web.StreamResponse | None:
-        why = _why_refused(request)
+        why = why_refused(request)
         if not why:
             return None
         response = _refusal(request, Problem("malformed_request", why))
         log.info("request refused", why=why, request_id=request[NOTES].request_id)
         response.force_close()  # a proxy may disagree about where this request ends
         return response
-
-
-def _why_refused(request: web.BaseRequest) -> str:
-    """Return why the application must not see this request, or an empty text."""
-    if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
-        return f"A path has at most {PATH_CHARS_MAX} characters"
-    coding = request.headers.get("Transfer-Encoding")
-    # Otherwise, an attacker could hide a second request in the body (request smuggling).
-    if coding is not None and (coding.lower() != "chunked" or request.version < HttpVersion11):
-        return "The only Transfer-Encoding is chunked, and it needs HTTP/1.1"
-    if request.headers.get("Expect", "100-continue").lower() != "100-continue":
-        return "Expect can only be 100-continue"
-    return ""
 
 
 def _refusal(request: web.BaseRequest, problem: Problem) -> web.Response:

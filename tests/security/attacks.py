@@ -167,6 +167,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "handshakes": ("security/test_doors.py::test_tls_handshakes",),
     "certificates": ("security/test_doors.py::test_certificates",),
     "urls": ("security/test_doors.py::test_urls",),
+    "hostile-input": ("pages/test_hostile_input.py",),
 }
 
 

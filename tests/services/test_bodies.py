@@ -16,7 +16,7 @@ from services.orders.placement import OrderInput
 from services.problems import Problem
 from services.store.ids import Timestamp
 from services.store.records import body_of, encode
-from services.web.bodies import BODY_BYTES_MAX, BodyReader
+from services.web.bodies import BODY_BYTES_MAX, BodyReader, RequestBody
 from tests.services.services_page import documents
 
 READER = BodyReader(OrderInput)
@@ -157,3 +157,26 @@ def test_product_fields(field: str, value: object) -> None:
     with pytest.raises(Problem) as caught:
         BodyReader(ProductInput).decode(msgspec.json.encode(body))
     assert caught.value.errors[0].pointer == f"/{field}"
+
+
+class _Line(RequestBody, frozen=True):
+    price: int = 0
+    parts: tuple[_Line, ...] = ()
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        b'{"price":100,"price":1}',
+        b' {"price":1, "\\u0070rice" :1}',
+        b'{"parts":[{},{"parts":[{"price":100,"parts":[],"price":1}]}]}',
+        b'{"parts":[' * 5000,
+    ],
+    ids=["plain", "escaped", "below", "deep"],
+)
+def test_a_name_that_comes_twice_and_endless_nesting_are_refused(raw: bytes) -> None:
+    reader = BodyReader(_Line)
+    with pytest.raises(Problem) as caught:
+        reader.decode(raw)
+    assert caught.value.code == "malformed_json"
+    assert reader.decode(b'{"price":1,"parts":[{"price":2},{"price":2}]}').price == 1

@@ -455,3 +455,8 @@ def test_an_unreachable_cluster_is_exit_code_3(capsys: pytest.CaptureFixture[str
 
 def test_a_bare_kverror_has_the_exit_code_of_a_bug() -> None:
     assert exit_code(KvError("x")) == 70
+
+
+def test_a_second_compare_does_not_replace_the_first() -> None:
+    with pytest.raises(click.UsageError, match="same name twice"):
+        txn_text.parse(b'{"compare": [], "success": [], "compare": []}')

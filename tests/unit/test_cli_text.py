@@ -147,7 +147,7 @@ def test_progress_is_shown_to_people_only(monkeypatch: pytest.MonkeyPatch, capsy
     assert "records: 1,000 of 2,000" in work()
 
 
-@pytest.mark.parametrize(("to", "code", "said"), [("/dev/full", 1, "No space left"), (None, 0, "")])
+@pytest.mark.parametrize(("to", "code", "said"), [("/dev/full", 7, "No space left"), (None, 0, "")])
 def test_output_that_cannot_be_written_is_not_a_bug(to: str | None, code: int, said: str) -> None:
     """`kvstore … | head` ends quietly. A full disk is an error."""
     command = [sys.executable, "-m", "kvstore.cli.main", "--version"]

@@ -10,6 +10,7 @@ from kvstore import Client, Refused, model
 from kvstore.cli import data
 from kvstore.cli.main import run
 from kvstore.cli.options import Connection
+from kvstore.errors import OutcomeUnknown
 from kvstore.model import Delete, DeleteResult, Put
 from tests.stores import embedded_store
 
@@ -72,3 +73,21 @@ def test_the_error_of_the_command_suggests_pieces(
     )
     assert run(["del", "--prefix", "a/", "--pieces"]) == 0
     assert capsys.readouterr().out == "deleted 3, revision 9\n"
+
+
+async def test_a_failure_after_the_first_piece_does_not_say_that_nothing_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with embedded_store(tmp_path) as store:
+        await fill(store, 30, 1000)
+        monkeypatch.setattr(model, "RESULT_BYTES_MAX", 10_000)
+        delete = store.delete
+
+        async def delete_and_close(start: bytes, end: bytes) -> DeleteResult:
+            deleted = await delete(start, end)
+            await store.close()
+            return deleted
+
+        monkeypatch.setattr(store, "delete", delete_and_close)
+        with pytest.raises(OutcomeUnknown, match=r"at least \d+ records are deleted"):
+            await data.delete_pieces(store, *ALL)

@@ -43,13 +43,15 @@ KVSTORE = {
     "cli": GROUND | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
     "": GROUND | {"client", "embedded", "system.https"},
 }
-SHARED = {"problems", "private_files", "store", "web"}
+SHARED = {"problems", "private_files", "strict_json", "store", "web"}
 # Records and states are data. So a room may read those of a room above it.
 SERVICES = {
     "problems": set(),
     "private_files": set(),
+    "options": set(),
+    "strict_json": set(),
     "store": {"problems", "private_files"},
-    "web": {"problems", "store"},
+    "web": {"problems", "strict_json", "store"},
     "work": SHARED,
     "payments": SHARED,
     "users": SHARED | {"work"},
@@ -59,7 +61,7 @@ SERVICES = {
     "pages": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders"},
     "apps": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
     "tools": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
-    "__main__": SHARED | {"payments", "users", "catalogue", "apps", "tools"},
+    "__main__": SHARED | {"options", "payments", "users", "catalogue", "apps", "tools"},
 }
 
 OUTSIDE_WORLD = {

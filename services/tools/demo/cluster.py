@@ -49,7 +49,7 @@ class LocalCluster:
 
     def __init__(self, store: kvstore.Client, data_dir: str) -> None:
         self._store = store
-        directory = Path(data_dir).expanduser().absolute()
+        directory = Path(os.path.expanduser(data_dir)).absolute()
         self._path = directory / "cluster.json"
         self.access = directory / ACCESS.name
         """The directory with the secrets of the access keys."""

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from services.strict_json import decode_strictly
 from services.tools.sandbox_psp.rules import Refusal
 
 _MESSAGE_CHARS_MAX: Final = 300  # a message may quote a field name from the body, and that may be very long
@@ -57,10 +58,10 @@ B = TypeVar("B", bound=Struct)
 async def read_body(request: web.Request, kind: type[B]) -> B:
     """Read and check the body of a request. Raises `Refusal`."""
     try:
-        return msgspec.json.decode(await request.read(), type=kind)
+        return decode_strictly(msgspec.json.Decoder(kind), await request.read())
     except msgspec.ValidationError as error:
         raise Refusal(422, "invalid_body", str(error)[:_MESSAGE_CHARS_MAX]) from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except msgspec.DecodeError as error:
         raise Refusal(400, "malformed_json", str(error)[:_MESSAGE_CHARS_MAX]) from None
 
 

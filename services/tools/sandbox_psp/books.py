@@ -8,6 +8,7 @@ The books may contain changes that are not on the disk yet. So wait for `synced`
 
 from __future__ import annotations
 
+import os
 from bisect import bisect_right
 from collections.abc import Mapping
 from pathlib import Path
@@ -35,7 +36,9 @@ class Books:
         self.events: dict[str, Event] = {}  # not delivered yet
         self._by_action: dict[str, str] = {}
         self._events_made = 0
-        self._journal = Journal(directory.expanduser().absolute(), lambda record: self._apply(decode_change(record)))
+        self._journal = Journal(
+            Path(os.path.expanduser(directory)).absolute(), lambda record: self._apply(decode_change(record))
+        )
 
     def commit(self, change: Change) -> None:
         """Make a change. Raises `Refusal` if the books are full, and OSError if the journal has failed. Then nothing

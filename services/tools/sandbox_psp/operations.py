@@ -90,8 +90,11 @@ class Operations:
         return json_answer(encode(OperationBody(key, operation.kind, operation.http_status, shown, refund)))
 
     def actions_url(self, request: web.Request) -> str:
-        """Return the address under which customers approve payments."""
-        return f"{self._public_url or request.url.origin()}/actions"
+        """Return the address under which customers approve payments. Raises `Refusal`."""
+        try:
+            return f"{self._public_url or request.url.origin()}/actions"
+        except ValueError:
+            raise Refusal(400, "http", "The header Host must be a name or an address, perhaps with a port") from None
 
     def _plan(self, charge_id: str) -> Plan:
         charge = self._books.charges.get(charge_id)

@@ -1,0 +1,284 @@
+"""Gives values at the edges to all options: `python -m tests.cluster.edge_values`, or `make options`.
+
+Each value must work, or be refused with a message. A traceback is a failure, also in the log of a server.
+
+The options, the variables of the environment and the parameters of a URL are found in the code. So a new one is tried
+without a change here. Only if a new command has a required parameter with a new name, add a valid value to `_USUAL`.
+
+Each case runs in a fork of this process, in a directory of its own, against a real node. A command that goes on to
+serve or to wait gets SIGTERM.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import os
+import pkgutil
+import random
+import re
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import click
+
+import kvstore
+import services
+from kvstore.cli import main as kvstore_command
+from kvstore.client.url import _PARAMETERS
+from services.__main__ import main as services_command
+from tests.cluster.harness import ROOT, ClusterProcesses, free_ports
+from tests.environment import SECRETS
+from tests.patience import PATIENCE_S
+
+# "\udcff" is the byte 0xff, which is not UTF-8. No system passes a NUL to a program, but a URL may have "%00".
+TEXTS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)
+NUMBERS = ("0", "-1", "nan", "inf", "-inf", "1e308", "1e-320", *map(str, (2**31, 2**63 - 1, 2**63, 2**64)), "9" * 5000)
+PLACES = ("a-directory", "a-file", "a-file/below", "missing/below", "a-loop", "~nobody-at-all/x")
+ADDRESSES = (
+    "a..b:1",
+    f"{'x' * 64}:1",
+    "é:1",
+    "[::1",
+    "127.0.0.1:0",
+    "http://[",
+    "http://a..b",
+    "http://x:99999",
+)
+_NOBODY = "127.0.0.1:1"  # nothing listens there
+_SECRET = "a-secret-that-only-this-test-has"
+# Valid values, by the name of the parameter. A command gets those that it requires, and those in `_ALWAYS`.
+_USUAL = {
+    "name": "other", "key": "k", "value": "v", "delta": "1", "lease": "7", "seconds": "60", "command": "true",
+    "file": "a-backup", "data_dir": "data", "email": "ada@example.com", "source": _NOBODY, "port": "0",
+    "listen": "127.0.0.1:0", "products": "1", "users": "1", "nodes": "1", "target": _NOBODY,
+}  # fmt: skip
+_ALWAYS = {
+    "port", "listen", "products", "users", "nodes", "target", "base_port", "peers", "cluster_token", "peer_listen",
+    "client_listen",
+}  # fmt: skip
+_AT_ONCE = 6
+# A process that sleeps at this many looks is serving or waiting. A process that waits for a processor does not sleep.
+_LOOK_S, _ASLEEP_LOOKS = 0.02, 20
+_WORK_TICKS_MAX = 100  # a second of processor time: the value has worked, and only asks for much work
+
+
+@dataclass(frozen=True)
+class Case:
+    """One value for one parameter of a command, or for a variable of the environment."""
+
+    path: tuple[str, ...]
+    command: click.Command
+    param: click.Parameter | None
+    value: str
+    variables: dict[str, str] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        what = f"{self.param.opts[0]} {self.value[:80]!r}" if self.param else f"{self.variables!r:.160}"
+        return f"{' '.join(self.path)} {what}"
+
+    def arguments(self) -> list[str]:
+        peer, client, base = free_ports(3)
+        usual = {**_USUAL, "base_port": str(base), "cluster_token": "t", "peer_listen": f"127.0.0.1:{peer}"}
+        usual |= {"client_listen": f"127.0.0.1:{client}", "peers": f"other=127.0.0.1:{peer}/127.0.0.1:{client}"}
+        if self.path[-1] == "backup":
+            usual["file"] = "new-backup"
+        options, arguments = [], []
+        for param in self.command.params:
+            name = str(param.name)
+            if param is self.param:
+                value = self.value
+            elif param.opts[0].endswith(("users-url", "orders-url")):
+                value = f"http://{_NOBODY}"
+            elif param.required or name in _ALWAYS or (name, self.path[-1]) == ("name", "restore"):
+                value = usual.get(name, "other")
+            else:
+                continue
+            if isinstance(param, click.Option):
+                options.append(f"{param.opts[0]}={value}")
+            else:
+                arguments.append(value)
+        return [*self.path[1:], *options, *(["--", *arguments] if arguments else [])]
+
+
+def commands(command: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+    yield path, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from commands(command.get_command(context, name) or command, *path, name)
+
+
+def values_for(param: click.Parameter) -> tuple[str, ...]:
+    if param.type.name.split()[0] in ("integer", "float", "number", "size"):
+        bounds = (getattr(param.type, name, None) for name in ("min", "max", "_least", "_most"))
+        return tuple(dict.fromkeys((*TEXTS, *NUMBERS, *(str(bound) for bound in bounds if bound is not None))))
+    if isinstance(param.type, (click.Path, click.File)):
+        return (*TEXTS, *PLACES)
+    return (*TEXTS, *PLACES[:2], *ADDRESSES, ".:x")
+
+
+def cases(url: str) -> Iterator[Case]:
+    """Yield the cases of all options, variables and parameters of a URL. If more than two commands share an option, it
+    is tried with the first and the last of them."""
+    found = dict([*commands(kvstore_command.cli, "kvstore"), *commands(services_command, "services")])
+    shared: dict[object, list[tuple[tuple[str, ...], click.Parameter]]] = {}
+    for path, command in found.items():
+        for param in command.params:
+            if not getattr(param, "is_flag", False):
+                same = path[0], param.opts[0], getattr(param, "help", None) or path
+                shared.setdefault(same, []).append((path, param))
+    for users in shared.values():
+        for path, param in dict.fromkeys((users[0], users[-1])):
+            yield from (Case(path, found[path], param, value) for value in values_for(param))
+    # An option's variable has the checks of the option. Only the services read others. One of these commands does.
+    readers = [("services", name) for name in ("users", "orders", "pages", "sandbox-psp", "create-staff", "seed")]
+    source = "".join(file.read_text() for file in (ROOT / "services").rglob("*.py"))
+    for name in sorted(
+        set(re.findall(r'(?:secret\(|variable\(|environ.get\(|: Final = )"([A-Z]+(?:_[A-Z]+)+)"', source))
+    ):
+        yield from [Case(path, found[path], None, "", {name: value}) for path in readers for value in (*TEXTS, ".:x")]
+    for name in sorted(_PARAMETERS):
+        # The other parameters of TLS only count with a CA.
+        start = f"kvstore://{url.rpartition('@')[2]}?{'' if name in ('ca', 'secret_file') else 'ca=../certs/ca.pem&'}"
+        yield from [
+            Case(path, found[path], None, "", {"KVSTORE_URL": f"{start}{name}={value}"})
+            for path in (("kvstore", "status"), ("kvstore", "redis"), ("services", "worker"))
+            for value in (*TEXTS, "%ff", "a..b", *PLACES)
+        ]
+
+
+def is_refused_at_once(case: Case) -> bool:
+    """Return whether the parameter itself refuses the value. Most cases end here, without a process."""
+    if case.param is None or isinstance(case.param.type, (click.Path, click.File)):
+        return False
+    takes_many = case.param.multiple or case.param.nargs != 1
+    try:
+        case.param.process_value(click.Context(case.command), (case.value,) if takes_many else case.value)
+    except click.BadParameter:
+        return True
+    return False
+
+
+class Run:
+    """The process of a case."""
+
+    def __init__(self, case: Case, root: Path) -> None:
+        self.case, self._asleep, self._stopped_at_s = case, 0, 0.0
+        self._directory = Path(tempfile.mkdtemp(dir=root))
+        sys.stdout.flush()
+        self._pid = os.fork()
+        if not self._pid:
+            try:
+                self._be_the_command()
+            except BaseException:
+                traceback.print_exc()
+            finally:
+                sys.stderr.flush()
+                os._exit(0)
+
+    def _be_the_command(self) -> None:
+        os.setsid()
+        os.chdir(self._directory)
+        Path("a-directory").mkdir()
+        Path("a-file").touch(0o600)
+        Path("a-file").write_bytes(b"\xff\0 not text\n")
+        Path("a-loop").symlink_to("a-loop")
+        os.link("../a-backup", "a-backup")
+        if self.case.path[1:2] == ("certs",) and self.case.path[-1] != "init":
+            shutil.copytree("../certs", "certs")
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        for stream in (1, 2):
+            os.dup2(os.open("output", os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream)
+        os.environ.update(self.case.variables)
+        arguments = self.case.arguments()
+        is_kvstore = self.case.path[0] == "kvstore"
+        sys.argv = [self.case.path[0], *arguments]
+        sys.orig_argv = [sys.executable, "-m", "kvstore.cli.main" if is_kvstore else "services", *arguments]
+        with contextlib.suppress(SystemExit):
+            kvstore_command.main() if is_kvstore else services_command(arguments)
+        sys.stdout.flush()
+
+    def output(self) -> str | None:
+        """Return all that the command has printed, or None if it has not ended yet."""
+        state, *numbers = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
+        self._asleep += state == "S"
+        if state != "Z":
+            if not self._stopped_at_s and (self._asleep > _ASLEEP_LOOKS or int(numbers[10]) > _WORK_TICKS_MAX):
+                self._stopped_at_s = time.monotonic()
+                os.kill(self._pid, signal.SIGTERM)
+            if not self._stopped_at_s or time.monotonic() < self._stopped_at_s + PATIENCE_S:
+                return None
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._pid, signal.SIGKILL)
+        os.waitpid(self._pid, 0)
+        text = (self._directory / "output").read_text(errors="replace")
+        shutil.rmtree(self._directory, ignore_errors=True)
+        return text if state == "Z" else f"{text}\nNo Traceback, but SIGTERM does not end the command"
+
+
+def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
+    running: list[Run] = []
+    while chosen or running:
+        while chosen and len(running) < _AT_ONCE:
+            running.append(Run(chosen.pop(), root))
+        time.sleep(_LOOK_S)
+        for run in running.copy():
+            if (output := run.output()) is not None:
+                running.remove(run)
+                if "Traceback" in output or "bug in kvstore" in output:
+                    yield f"FAILED {run.case}\n{output[-1000:]}"
+
+
+def import_everything() -> None:
+    """Import what the commands would import. Otherwise each fork does that again."""
+    for package in (kvstore, services):
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
+    gc.freeze()
+
+
+@click.command(help=__doc__)
+@click.option("--most", default=10_000, help="Run at most this many of the cases that need a process.")
+@click.option("--seed", default=1, show_default=True, help="The seed that chooses them.")
+@click.option("--only", default="", help="Only the cases whose description matches this regular expression.")
+@click.option("--also", default="$^", help="Run the cases that match this one in addition to --most.")
+def main(most: int, seed: int, only: str, also: str) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory)
+        (root / "admin").touch(0o600)
+        (root / "admin").write_text(f"admin:{_SECRET}")
+        cluster = ClusterProcesses(root, 1, arguments=("--admin-key", str(root / "admin"), "--with-parent"))
+        cluster.start("n1")
+        try:
+            import_everything()
+            url = f"kvstore://admin:{_SECRET}@{cluster.endpoints}"
+            os.environ.update(SECRETS, KVSTORE_URL=url, STAFF_PASSWORD=_SECRET, SANDBOX_PSP_URL=f"http://{_NOBODY}")
+            os.chdir(root)
+            for line in (f"access add other --timeout {PATIENCE_S}", "backup a-backup", "certs init"):
+                assert kvstore_command.run(line.split()) == 0
+            found = [case for case in cases(url) if re.search(only, str(case))]
+            left = [case for case in found if not is_refused_at_once(case)]
+            chosen = random.Random(seed).sample(left, min(most, len(left)))
+            chosen += [case for case in left if re.search(also, str(case))]
+            print(f"{len(found)} cases. {len(left)} need a process, and {len(chosen)} of them are run")
+            failed = 0
+            for failure in failures_of(chosen, root):
+                failed += 1
+                print(failure)
+            assert "Traceback" not in cluster.nodes["n1"].log(), cluster.nodes["n1"].log()[-3000:]
+        finally:
+            cluster.kill_all()
+    sys.exit(1 if failed else 0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,55 @@
+"""Values at the edges of options and arguments either work, or are refused with a message."""
+
+from __future__ import annotations
+
+import inspect
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from tests.cluster.harness import ROOT
+from tests.fakes.server import FakeCluster
+
+# These have ended with a traceback once.
+KNOWN = r"--election-ms '60000'|import source 'a\.\.b|psp --data-dir '~|redis .*&key=0'"
+NUMBERS = (0, -1, 1e-320, 1e308, float("nan"), float("inf"), 2**63, 2**64, 10**400, True, None, "1", b"1")
+TEXTS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "a-file", "a-file/below", None, 1, b"a")
+
+
+def test_a_slice_of_all_options() -> None:
+    """All values pass through the checks of their option. `make options` also runs all that these accept."""
+    command = [sys.executable, "-m", "tests.cluster.edge_values", "--most", "50", "--also", KNOWN]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+@pytest.mark.idle_clock
+@pytest.mark.parametrize(
+    ("make", "name"),
+    [(make, name) for make in (kvstore.connect, kvstore.open_embedded) for name in inspect.signature(make).parameters],
+)
+async def test_an_argument_works_or_is_refused(
+    make: Callable[..., kvstore.Client], name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "a-file").write_bytes(b"\xff")
+    monkeypatch.chdir(tmp_path)
+    first, *_ = parameters = inspect.signature(make).parameters
+    async with FakeCluster(1) as cluster:
+        for value in NUMBERS if isinstance(parameters[name].default, (int, float)) else TEXTS:
+            arguments: dict[str, Any] = {first: cluster.endpoints if make is kvstore.connect else "data", name: value}
+            try:
+                client = make(**arguments)
+            except (ValueError, TypeError, kvstore.KvError):
+                continue
+            try:
+                async with client:
+                    await client.put(b"a", b"1", timeout=0.3 if name == "cluster_id" else None)
+                    await client.status()
+            except kvstore.KvError as error:
+                if isinstance(error, kvstore.InternalError):
+                    raise
