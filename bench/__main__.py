@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bench import backups, compare, core, http, micro, pages, protection, redis_gateway, summary, tail, watches
+from bench import aging, backups, compare, core, http, micro, pages, protection, redis_gateway, summary, tail, watches
 from bench.core import Options
 from bench.exits import exit_code
 from bench.results import Report
@@ -52,6 +52,7 @@ def main() -> int:
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, in turn"))
     tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
+    aging.add_arguments(commands.add_parser("aging", help="do requests cost more after a million deletions?"))
     pages.add_arguments(commands.add_parser("pages", help="how long two pages of a running `make run` take"))
     summary.add_arguments(commands.add_parser("report", help="core, http and tail in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
@@ -87,7 +88,7 @@ def main() -> int:
         tried = protection.TLS if options.command == "tls" else protection.ACCESS_KEYS
         return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
     runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
-    runs["pages"] = pages.run
+    runs |= {"pages": pages.run, "aging": aging.run}
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":

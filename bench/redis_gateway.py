@@ -66,7 +66,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         cluster = Cluster([])
         ends.callback(cluster.stop)
         cluster.start(scratch)
-        gateways = [_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
+        gateways = [start_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
         redis = _redis_with_replicas(scratch, ends)
         table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "share of Redis's rate")
         share_of_set = None
@@ -104,7 +104,7 @@ def _together(load: Path, ports: list[int], options: argparse.Namespace, test: s
     )
 
 
-def _gateway(cluster: Cluster, scratch: Path, ends: contextlib.ExitStack) -> int:
+def start_gateway(cluster: Cluster, scratch: Path, ends: contextlib.ExitStack) -> int:
     """Start a gateway, and return its port."""
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "kvstore.cli.main", "redis", "--listen", f"127.0.0.1:{port}"]

@@ -656,7 +656,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
 
     - `leader`: empty if the node knows no leader.
     - `version`: that of the node's program. `cluster_version` is a number of its own (`versions.py`).
-    - `alarms`: has "quota" while the store is as large as its quota allows.
+    - `alarms`: has "quota" while the store is as large as its quota allows. A leader has "follower_too_slow:NAME" or
+      "snapshot_failed:NAME" for a member that cannot catch up.
     - `size_bytes`: the size of all records and of the history that is kept.
     - `node_id`: the id of the node's log, the same as `Member.node_id`.
     - `tls`: `required`, `optional` or `off`. Empty if the node runs an older version.

@@ -47,6 +47,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.peer }} is {{ $value }} entries behind: it is slow or cut off"
+      - alert: KvstorePeerCannotCatchUp
+        expr: kvstore_alarm{alarm=~"follower_too_slow|snapshot_failed"} == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "A node cannot catch up ({{ $labels.alarm }}). `kvstore status` names it"
       - alert: KvstoreWritesWait
         expr: min_over_time(kvstore_waiting{queue="writes"}[5m]) > 10000
         labels: {severity: page}

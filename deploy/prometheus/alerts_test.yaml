@@ -97,6 +97,19 @@ tests:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, peer: n2}
             exp_annotations:
               summary: "n2 is 12000 entries behind: it is slow or cut off"
+  - name: KvstorePeerCannotCatchUp
+    interval: 15s
+    input_series:
+      - series: 'kvstore_alarm{instance="10.0.0.1:7441", job="kvstore", alarm="follower_too_slow"}'
+        values: 0x8 1x20
+    alert_rule_test:
+      - {alertname: KvstorePeerCannotCatchUp, eval_time: 3m}
+      - alertname: KvstorePeerCannotCatchUp
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: follower_too_slow}
+            exp_annotations:
+              summary: "A node cannot catch up (follower_too_slow). `kvstore status` names it"
   - name: KvstoreWritesWait
     interval: 15s
     input_series:

@@ -128,7 +128,8 @@ async def _why_unusable(client: Client, nodes: Answers) -> str:
     if failed and 2 * len(failed) >= len(voters):  # reads need no disk, so the read above succeeds
         return f"it accepts no writes: the disk has failed on {', '.join(failed)}"
     alarms = {alarm for answer in answers for alarm in answer.alarms}
-    return f"it accepts no writes that need space (alarm: {', '.join(sorted(alarms))})" if alarms else ""
+    what = "it accepts no writes that need space" if "quota" in alarms else "a node cannot catch up"
+    return f"{what} (alarm: {', '.join(sorted(alarms))})" if alarms else ""
 
 
 def _who_answers(nodes: Answers) -> str:

@@ -42,6 +42,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `storage_error`: why the storage failed; empty if it works.
     - `common_version`: the version that all members understand; 0 until this node has heard from each of them.
     - `receiving_bytes`: (received, total) of the snapshot that is arriving here; zeroes if there is none.
+    - `alarms`: of a leader, about the peers that cannot catch up (`replicas.py`).
     """
 
     role: str
@@ -56,6 +57,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     common_version: int
     receiving_bytes: tuple[int, int]
     dropped: Mapping[str, int]
+    alarms: tuple[str, ...] = ()
 
 
 def role_of(failure: KvError | None, engine: Engine, is_voter: bool) -> str:

@@ -20,9 +20,6 @@ from kvstore.system.env import Environment, Log
 
 # Kept in the log behind the last flush, so that a peer that was away for a moment needs no snapshot.
 LOG_TAIL_BYTES = 64 * 1024 * 1024
-# While a peer receives a snapshot, and then the entries after it, the log keeps what this peer will need. Above this
-# size it does not; the peer then gets another snapshot.
-LOG_SNAPSHOT_BYTES_MAX = 512 * 1024 * 1024
 
 
 def remover(env: Environment, log: Log) -> Callable[[Callable[[], None]], None]:
@@ -44,11 +41,23 @@ def first_share(config: RaftConfig) -> float:
 class StateFlush:
     """The flushes of one node.
 
-    `lowest_needed(index)` returns the lowest log index to keep after a flush at `index`, for peers that catch up.
+    `lowest_needed(index)` returns the lowest log index to keep after a flush at `index`, for peers that catch up. If
+    that is below `index`, it is asked again at each step. So the log becomes short again, even if no flush follows.
     `failed(error)` is called on the loop if a flush fails.
     """
 
-    __slots__ = ("_done", "_env", "_failed", "_first_share", "_lowest_needed", "_share", "_wal", "is_wanted", "running")
+    __slots__ = (
+        "_done",
+        "_env",
+        "_failed",
+        "_first_share",
+        "_kept_below",
+        "_lowest_needed",
+        "_share",
+        "_wal",
+        "is_wanted",
+        "running",
+    )
 
     def __init__(
         self,
@@ -64,11 +73,15 @@ class StateFlush:
         self._lowest_needed = lowest_needed
         self._failed = failed
         self._done: asyncio.Event | None = None
+        self._kept_below = 0  # the index of the last flush, if entries below it are kept for a peer
         self.running = False
         self.is_wanted = False  # set it to get a flush before the usual amount is reached
 
     def step(self, machine: StateMachine) -> None:
-        """Start a flush if one is due."""
+        """Start a flush if one is due. Drop the entries that were kept for peers that no longer need them."""
+        if self._kept_below and self._lowest_needed(self._kept_below) == self._kept_below:
+            self._wal.drop_before(self._kept_below, LOG_TAIL_BYTES)
+            self._kept_below = 0
         if not self.running and (self.is_wanted or machine.flush_due(self._share)):
             self._share = self._first_share if self.is_wanted else 1.0  # all nodes want it at the same entry
             self.running, self.is_wanted = True, False
@@ -80,10 +93,11 @@ class StateFlush:
             self._done.set()
         elif error is not None:
             self._failed(error)
-        elif self._wal.size_bytes > LOG_SNAPSHOT_BYTES_MAX:
-            self._wal.drop_before(index, LOG_TAIL_BYTES)
         else:
-            self._wal.drop_before(self._lowest_needed(index), LOG_TAIL_BYTES)
+            needed = self._lowest_needed(index)
+            self._wal.drop_before(needed, LOG_TAIL_BYTES)
+            self._wal.unload_before(index)
+            self._kept_below = index if needed < index else 0
 
     async def finish(self) -> None:
         """Wait until no flush runs. Nobody is told how it ended."""

@@ -285,6 +285,7 @@ class RaftNode:
             common_version=self._roster.common_version,
             receiving_bytes=self._snapshots.receiving_bytes,
             dropped=dict(self._guard.dropped),
+            alarms=self._replicas.alarms,
         )
 
     def propose(self, payload: bytes, done: Proposed) -> None:
@@ -555,7 +556,9 @@ class RaftNode:
         if kind == "append_entries":
             if "prevLogIdx" not in m:
                 self._replicas.needs_snapshot(peer)
-            elif not self._outbox.add_append(peer, m, needs if self._sole_voter else 0):
+                return
+            m["entries"] = self._wal.loaded(m["entries"])
+            if not self._outbox.add_append(peer, m, needs if self._sole_voter else 0):
                 self._replicas.pause(peer)
         elif kind == "request_vote":
             by_hand_over = self._elections.transfer_term == m["term"]

@@ -5,12 +5,18 @@ snapshot is on its way. So a slow peer cannot put the whole log in memory (fault
 older than our log gets no appends, which it could only refuse.
 
 While a peer receives a snapshot, this module sends it signs of life. Otherwise the peer would start an election.
+
+The log keeps the entries after a snapshot until the peer has them. If the peer's link is faster than the writes, less
+is written during the transfer than the snapshot has, and from then on the peer gains. So the log may grow to the size
+of the snapshot, plus a margin. A peer that needs more can never catch up: it loses the entries, and an alarm says why.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
+
+from msgspec import Struct
 
 from kvstore.errors import KvError
 from kvstore.raft.engine import Engine
@@ -23,6 +29,26 @@ from kvstore.system.env import Environment, Log
 # The wait after a failed snapshot. A peer whose disk is full cannot take the next one either, and each
 # costs a flush here.
 RETRY_S = 5.0
+# For a peer that catches up, the log may grow to this many times the size of its snapshot, plus `LOG_MARGIN_BYTES`. The
+# margins are for the usual tail of the log, for bursts, and for the time in which the peer checks the snapshot.
+LOG_PER_SNAPSHOT_BYTE = 1.5
+LOG_MARGIN_BYTES = 512 * 1024 * 1024
+# The log waits this long for a peer that catches up and is not connected. In this time a peer can restart.
+AWAY_S = 60.0
+# An alarm ends when the peer lacks at most this many entries, plus a hundredth of the log. Under load, even a fast peer
+# always lacks some.
+_UNDER_WAY_MIN = 16
+
+# The alarms of a leader about a peer.
+TOO_SLOW, SNAPSHOT_FAILED = "follower_too_slow", "snapshot_failed"
+
+
+class _CatchUp(Struct):
+    """A peer that needs the entries after a snapshot, which it is receiving or has installed."""
+
+    connected_at: float
+    index: int = 0  # of the snapshot's last entry; 0 until the snapshot is written
+    snapshot_bytes: int = 0
 
 
 class Replicas:
@@ -51,7 +77,8 @@ class Replicas:
         self._no_room: set[str] = set()  # their connection has no room, until the transport reports that it was drained
         self._need_snapshot: set[str] = set()  # they need a snapshot, and it has not begun yet
         self._receiving: set[str] = set()
-        self._catching_up: set[str] = set()  # they have installed a snapshot, and still need the entries after it
+        self._catching_up: dict[str, _CatchUp] = {}
+        self._alarms: dict[str, str] = {}  # by peer
         self._alive_due = 0.0
         self._retry_at: dict[str, float] = {}  # when a peer gets its next snapshot after one failed; only members
 
@@ -87,24 +114,47 @@ class Replicas:
     def needs_snapshot(self, peer: str) -> None:
         """Note that a peer needs entries older than our log. The engine calls this, so `step` starts the snapshot."""
         self._need_snapshot.add(peer)
-        self._catching_up.discard(peer)  # the log no longer holds the entries that it needs
+        if peer not in self._receiving:
+            self._catching_up.pop(peer, None)  # the log no longer holds the entries that it needs
         self._engine.set_connected(peer, False)
 
     def lowest_needed(self, flushed: int) -> int:
         """Return the lowest log index to keep after a flush at `flushed`, for peers that are catching up.
 
         If the entries after a snapshot were dropped before the peer has installed it, the peer would need another
-        snapshot. The log does not wait for a peer that is not connected.
+        snapshot.
         """
-        if self._receiving:
-            return 0
-        self._catching_up = {
-            peer
-            for peer in self._catching_up
-            if self._engine.match_index(peer) < flushed and self._transport.connected(peer)
-        }
-        # Keep also the last entry that the peer holds: an append names the term of the entry before it.
-        return min([flushed, *map(self._engine.match_index, self._catching_up)])
+        now, lowest = self._env.clock.monotonic(), flushed
+        for peer, catch_up in list(self._catching_up.items()):
+            if self._transport.connected(peer):
+                catch_up.connected_at = now
+            # Keep also the last entry that the peer holds: an append names the term of the entry before it.
+            match = 0 if peer in self._receiving else self._engine.match_index(peer)
+            held = max(catch_up.index, match)
+            log_bytes = self._engine.wal.bytes_from(held) if held else 0
+            if match >= flushed or now > catch_up.connected_at + AWAY_S:
+                del self._catching_up[peer]
+            elif log_bytes > catch_up.snapshot_bytes * LOG_PER_SNAPSHOT_BYTE + LOG_MARGIN_BYTES:
+                del self._catching_up[peer]
+                self._raise_alarm(
+                    peer,
+                    TOO_SLOW,
+                    f"it lacks {log_bytes} bytes of the log after a snapshot of {catch_up.snapshot_bytes} bytes: its "
+                    "link or its disk is slower than the writes; make them faster, or write less",
+                )
+            else:
+                lowest = min(lowest, held)
+        return lowest
+
+    @property
+    def alarms(self) -> tuple[str, ...]:
+        """The peers that cannot catch up, each as `alarm:peer`."""
+        return tuple(f"{alarm}:{peer}" for peer, alarm in sorted(self._alarms.items()))
+
+    def _raise_alarm(self, peer: str, alarm: str, reason: str) -> None:
+        if self._alarms.get(peer) != alarm:
+            self._alarms[peer] = alarm
+            self._log.error("peer cannot catch up", peer=peer, alarm=alarm, reason=reason)
 
     @property
     def due(self) -> float | None:
@@ -113,6 +163,10 @@ class Replicas:
 
     def step(self, now: float) -> None:
         """Start the snapshots that are due, and send signs of life. A leader calls this once a turn."""
+        if self._alarms:
+            for peer in [peer for peer in self._alarms if self._is_up_to_date(peer)]:
+                del self._alarms[peer]
+                self._log.info("peer has caught up", peer=peer)
         if not (self._need_snapshot or self._receiving):
             return
         self._need_snapshot -= self._receiving
@@ -121,37 +175,52 @@ class Replicas:
         for peer in sorted(due):
             self._log.info("peer needs a snapshot", peer=peer)
             self._receiving.add(peer)
+            self._catching_up[peer] = _CatchUp(now)
             self._snapshots.send(peer, partial(self._sent, peer))
         if now >= self._alive_due:
             self._alive_due = now + self._heartbeat_s
+            for peer, catch_up in self._catching_up.items():
+                if not catch_up.index and (offer := self._snapshots.offer_to(peer)) is not None:
+                    catch_up.index, catch_up.snapshot_bytes = offer.index, sum(file.size_bytes for file in offer.files)
             for peer in sorted(self._receiving | self._need_snapshot):
                 self._send(peer, ReadProbe(self._engine.term, 0))
+
+    def _is_up_to_date(self, peer: str) -> bool:
+        """Return whether a peer lacks no more than the entries that may be on their way to it."""
+        wal = self._engine.wal
+        on_their_way = _UNDER_WAY_MIN + len(wal.entries) // 100
+        return self._engine.match_index(peer) >= max(wal.first_index, wal.last_index - on_their_way)
 
     def _sent(self, peer: str, error: KvError | None, sent: Checkpoint | None) -> None:
         self._receiving.discard(peer)
         if sent is not None:
             self._retry_at.pop(peer, None)
-            self._catching_up.add(peer)
+            if peer in self._catching_up:
+                self._catching_up[peer].index = sent.index
             self._engine.set_next_index(peer, sent.index + 1)
             self._log.info("snapshot sent", peer=peer, index=sent.index)
         else:
             self._log.warning("snapshot not sent", peer=peer, error=str(error))
+            self._catching_up.pop(peer, None)
             # "closed" says nothing about the peer: this node cancelled the snapshot itself.
             if error is not None and error.code != "closed":
                 self._retry_at[peer] = self._env.clock.monotonic() + RETRY_S
+                if self._transport.connected(peer):
+                    self._raise_alarm(peer, SNAPSHOT_FAILED, str(error))
         self.connect(peer)
         self._wake()
 
     def set_members(self, names: Collection[str]) -> None:
         """Replace the members. Cancel the snapshots of all others."""
         self._need_snapshot.intersection_update(names)
-        self._catching_up.intersection_update(names)
-        for peer in self._retry_at.keys() - set(names):
-            del self._retry_at[peer]
+        for by_peer in (self._catching_up, self._alarms, self._retry_at):
+            for peer in by_peer.keys() - set(names):
+                del by_peer[peer]
         for peer in self._receiving - set(names):
             self._snapshots.cancel(peer)
 
     def leadership_lost(self) -> None:
         self._need_snapshot.clear()
         self._catching_up.clear()
+        self._alarms.clear()
         self._snapshots.cancel_all()

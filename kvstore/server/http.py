@@ -3,7 +3,7 @@
 - `/livez`: 200 while this process answers. If there is no answer, restart it.
 - `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk, and
   lag by at most `BEHIND_MAX` entries. Otherwise 503 with the reason: send requests to another node.
-- `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false during an alarm.
+- `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
 - `/metrics`: for Prometheus.
 
 No request changes anything, and no body is read.
@@ -28,6 +28,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from kvstore.errors import KvError
 from kvstore.server.identity import is_loopback
 from kvstore.server.metrics import Observed, registry_of
+from kvstore.server.quota import QUOTA
 from kvstore.system.env import Environment, Listener, Log, Timer
 from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.tls import listen
@@ -126,8 +127,8 @@ class HttpDoor:
         return ""
 
     def alarm(self) -> str:
-        """Return the alarms, or "" if there are none."""
-        return ", ".join(f"alarm: {alarm}" for alarm in self._node.status().alarms)
+        """Return the alarm that keeps this node from serving, or "". An alarm about a peer does not."""
+        return f"alarm: {QUOTA}" if QUOTA in self._node.status().alarms else ""
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = cast(_Connection, request.protocol)

@@ -10,6 +10,7 @@ from prometheus_client.registry import CollectorRegistry
 
 from kvstore import model
 from kvstore.meters import BOUNDS_S, Meter
+from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
 from kvstore.server.native import NativeStats
 from kvstore.server.quota import QUOTA
 
@@ -96,7 +97,9 @@ class NodeCollector:
         state = node.state()
         sizes = [((what,), int(state[f"{what}_bytes"])) for what in ("records", "history")]
         yield _labelled("kvstore_size_bytes", "Size of the records, and of the kept history.", ("of",), sizes)
-        yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",), [((QUOTA,), QUOTA in status.alarms)])
+        raised = {alarm.partition(":")[0] for alarm in status.alarms}
+        yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",),
+                        [((alarm,), alarm in raised) for alarm in (QUOTA, TOO_SLOW, SNAPSHOT_FAILED)])  # fmt: skip
         for name in ("sessions", "leases", "compacted_revision"):
             yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
         left_s = node.certificate_left_s()

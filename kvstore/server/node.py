@@ -345,7 +345,7 @@ class ServerNode:
             storage_error=status.storage_error,
             version=self.options.version,
             digest=machine.digest() if digest else "",
-            alarms=(QUOTA,) if self._quota.exceeded else (),
+            alarms=(QUOTA, *status.alarms) if self._quota.exceeded else status.alarms,
             size_bytes=machine.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,

@@ -10,17 +10,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
+# Ids that are gone stay in the heap until their deadline, which may be a year away. They are removed when the heap has
+# grown to twice its size after the last removal, plus this number.
+_GONE_MAX = 1024
+
 
 class Deadlines:
-    __slots__ = ("_deadline_of", "_heap")
+    __slots__ = ("_deadline_of", "_heap", "_size_max")
 
     def __init__(self, deadline_of: Callable[[int], int | None], known: Iterable[tuple[int, int]] = ()) -> None:
         """`deadline_of` returns the true deadline of an id, or None if the id is gone. `known` are (deadline, id)."""
         self._deadline_of = deadline_of
         self._heap = list(known)
         heapify(self._heap)
+        self._size_max = 2 * len(self._heap) + _GONE_MAX
 
     def add(self, deadline: int, which: int) -> None:
+        if len(self._heap) >= self._size_max:
+            self._heap[:] = [pair for pair in self._heap if self._deadline_of(pair[1]) is not None]
+            heapify(self._heap)
+            self._size_max = 2 * len(self._heap) + _GONE_MAX
         heappush(self._heap, (deadline, which))
 
     def due(self, now: int) -> int | None:

@@ -169,6 +169,7 @@ class Machine:
         self._leases = leases
         self._access = access
         self._records = Records(storage, position, epochs, self._retention)
+        storage.reclaim(self.size_bytes)
         self._feed = Feed(storage, self._records)
         self.is_applying = False
         """True while an entry is paused. Its requests have changed the sessions in memory already."""
@@ -365,6 +366,8 @@ class Machine:
         records.committed(view, epochs, records_bytes)
         self._leases.committed(view.leases)
         self._feed.committed(view, replaced_bytes)
+        if position.compacted_revision > self._position.compacted_revision:
+            self._storage.reclaim(self.size_bytes)  # a deleted record takes its space until its history is compacted
         self._position = position
         self._version = view.version
         self._access = view.access

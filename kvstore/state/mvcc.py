@@ -16,7 +16,9 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
+from itertools import chain, islice
 from operator import itemgetter
+from typing import Any
 
 from msgspec import Struct
 
@@ -296,6 +298,11 @@ class Records:
         prefix = replaced_prefix(epoch.id)
         low = prefix + escape(start)
         high = prefix + escape(end) if end else replaced_prefix(epoch.id + 1)
+        # The epoch of `revision` also has records that ended before it, such as all the done jobs of a queue. If there
+        # are more of them than revisions after it, it is cheaper to ask these revisions which keys they have changed.
+        following = bisect_right(self._first_revisions, epoch.first_revision)
+        last = self._first_revisions[following] - 1 if following < len(self.epochs) else self.revision
+        older_max = last - revision + _STEPS_MAX
         while True:
             name, steps, held = b"", 0, False
             pace(_SEEK_US)
@@ -303,6 +310,11 @@ class Records:
                 pace(3 + len(entry) // BYTES_PER_US)
                 entry_name = entry_key[REPLACED_PREFIX_BYTES:-REPLACED_SUFFIX_BYTES]
                 if entry_name != name:
+                    if older_max < 0:
+                        key = unescape(entry_name)
+                        start, end = (start, key + b"\0") if reverse else (key, end)
+                        yield from self._replaced_between(epoch, start, end, revision, last, reverse)
+                        return
                     name, steps, held = entry_name, 0, False
                 steps += 1
                 if steps > _STEPS_MAX:
@@ -313,6 +325,8 @@ class Records:
                     if packed is not None:
                         held = True
                         yield key, packed
+                    else:
+                        older_max -= 1
             else:
                 return
             # This key has many entries: seek the right one, then go on after the key.
@@ -325,6 +339,25 @@ class Records:
                 high = prefix + name + TERMINATOR
             else:
                 low = prefix + name + AFTER_TERMINATOR
+
+    def _replaced_between(
+        self, epoch: Epoch, start: bytes, end: bytes, revision: int, last: int, reverse: bool
+    ) -> Pairs:
+        """Do the same as `_replaced_scan`, but only look at the keys that changed after `revision`, up to `last`."""
+        batches = chain(
+            islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1),
+            self._storage.scan(HISTORY + pack_u64(revision + 1), HISTORY + pack_u64(last + 1)),
+        )
+        keys: set[bytes] = set()
+        for _, encoded in batches:
+            pace(2 + len(encoded) // _HISTORY_BYTES_PER_US)
+            events: list[Any] = layout.decode_batch_record(encoded).events
+            changed = zip(events[::3], events[1::3], strict=True)
+            keys.update(key for key, at in changed if at > revision and start <= key and (not end or key < end))
+        for key in paced(paced_sorted(keys, reverse=reverse), _SEEK_US):
+            packed = self._replaced_in(epoch, key, revision)
+            if packed is not None:
+                yield key, packed
 
     def _within_batch(self, key: bytes, revision: int, count: _Count) -> bytes | None:
         events = self._batch_at(revision).events

@@ -6,6 +6,7 @@ Every storage keeps these rules, and a property test checks them:
 - Nothing is durable before `flush` returns. After a crash, the storage has some number of whole batches: all up to the
   last flush, and perhaps later ones. (It has no write-ahead log, because the Raft log is one.)
 - A scan sees the storage as it was when the scan began.
+- A scan costs what is there, and not what was deleted.
 - When the disk fails, `StorageFailed` is raised, whatever the library reports.
 
 `RocksStorage` is the real one. Tests have others, which can lose power. None of them knows what the bytes mean.
@@ -13,14 +14,18 @@ Every storage keeps these rules, and a property test checks them:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Protocol
 
 from rocksdict import (
     AccessType,
     BlockBasedOptions,
+    BottommostLevelCompaction,
     Cache,
     Checkpoint,
+    CompactOptions,
     DataBlockIndexType,
     DbClosedError,
     DBCompressionType,
@@ -33,6 +38,8 @@ from rocksdict import (
 )
 
 from kvstore.errors import StartupError
+from kvstore.state.gaps import Gaps
+from kvstore.system.compactor import Compactor
 from kvstore.system.shortage import errno_in
 
 
@@ -66,6 +73,9 @@ class Storage(Protocol):
 
     def write(self, batch: Any) -> None:
         """Apply a batch that this storage has made. Raises `StorageFailed`."""
+
+    def reclaim(self, needed_bytes: int, /) -> None:
+        """Give disk space back soon, if the storage takes much more than its content of about `needed_bytes`."""
 
     def flush(self) -> None:
         """Make all batches so far durable. Raises `StorageFailed`."""
@@ -106,6 +116,28 @@ _FLUSHED_FILES_MERGED = 8
 # for it. Their rate has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
 # replicas waited for over a second at the same entry.
 _BYTES_PER_SYNC = 1024 * 1024
+# One step of a compaction needs this much free space at most, and other compactions wait for it.
+_COMPACTION_BYTES_MAX = 512 * 1024 * 1024
+
+# A step of a scan passes at most this many tombstones and old values. Then it asks for the known gaps. One key that is
+# written often must stay below this: RocksDB passes up to twice 8 of its values, and seeks past the others.
+_SKIPPED_MAX = 24
+# After this many deleted keys, or keys that were put into gaps, the gaps around one of them are checked. A check takes
+# some 30 us. So gaps are known before the first scan, also on a follower, and gaps without tombstones are forgotten.
+_CHECK_EVERY = 256
+# A write waits for its checks. So it makes at most 16, and each gives up after 2,048 tombstones in a row.
+_CHECKS_MAX, _CHECKED_MAX = 16, 2048
+# Keys that are remembered as the last ones before a gap. With the longest keys, they take 16 MiB.
+_EDGES_MAX = 4096
+# Lost work, in bytes that a compaction rewrites in the same time (`Compactor`): about 128 in a microsecond.
+_TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
+# Files that hold no waste are up to a fifth larger than their content, because of indexes and filters.
+_DISK_PER_NEEDED_BYTE_MAX = 4 / 3
+# Smaller waste is not worth a compaction. An empty memtable already counts with some MiB.
+_WASTE_BYTES_MIN = 16 * 1024 * 1024
+_AFTER_ALL_KEYS = b"\xff" * 8
+
+Pair = tuple[bytes, bytes]
 
 
 def _options(open_files_max: int) -> Options:
@@ -133,6 +165,7 @@ def _options(open_files_max: int) -> Options:
     options.set_compression_type(DBCompressionType.none())
     options.set_level_zero_file_num_compaction_trigger(_FLUSHED_FILES_MERGED)
     options.set_max_background_jobs(2)
+    options.set_max_compaction_bytes(_COMPACTION_BYTES_MAX)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
     # Merging uses only idle processor time. Before, all nodes merged at the same log entry. With more nodes than cores,
     # every write waited for a second or more. (This applies to all RocksDB databases of the process.)
@@ -144,15 +177,94 @@ def _options(open_files_max: int) -> Options:
     return options
 
 
+def _compact_options() -> CompactOptions:
+    options = CompactOptions()
+    options.set_exclusive_manual_compaction(False)
+    # Otherwise RocksDB may only move a file to the last level, with all its tombstones.
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+    return options
+
+
 def _failed(what: str, error: Exception) -> StorageFailed:
     text = str(error)
     return StorageFailed(errno_in(text), f"{what} failed: {text}")
 
 
-class RocksStorage:
-    """RocksDB with one column family and without its own log. rocksdict reports all its errors as `Exception`."""
+def _gave_up(cursor: Any) -> bool:
+    """Return why an iterator has no key: True if it passed too many tombstones, False at its end. Raises its error."""
+    try:
+        cursor.status()
+    except Exception as error:
+        if "Too many internal keys skipped" not in str(error):
+            raise
+        return True
+    return False
 
-    __slots__ = ("_db", "_get", "_path", "_write_options", "_writer")
+
+def _seek_below(cursor: Any, key: bytes) -> None:
+    cursor.seek_for_prev(key)
+    if cursor.key() == key:
+        cursor.prev()
+
+
+class _RocksBatch:
+    """A write batch that remembers its keys."""
+
+    __slots__ = ("deleted", "native", "ranges", "written")
+
+    def __init__(self) -> None:
+        self.native = WriteBatch(raw_mode=True)
+        self.written: list[bytes] = []
+        self.deleted: list[bytes] = []
+        self.ranges: list[Pair] = []
+
+    def put(self, key: bytes, value: bytes, /) -> None:
+        self.native.put(key, value)
+        self.written.append(key)
+
+    def delete(self, key: bytes, /) -> None:
+        self.native.delete(key)
+        self.deleted.append(key)
+
+    def delete_range(self, begin: bytes, end: bytes, /) -> None:
+        self.native.delete_range(begin, end)
+        self.ranges.append((begin, end))
+
+
+class _Moment:
+    """The time between two writes. If scans outlast it, the write gives them a `cursor` on the storage as it was."""
+
+    __slots__ = ("cursor", "scans")
+
+    def __init__(self) -> None:
+        self.scans = 0
+        self.cursor: Any = None
+
+
+class RocksStorage:
+    """RocksDB with one column family and without its own log. rocksdict reports all its errors as `Exception`.
+
+    RocksDB deletes a key by writing a tombstone, and its iterators walk over each tombstone until a compaction removes
+    it. On a busy machine that may be late. So scans here pass only a few tombstones in one step. Where there are more,
+    the range up to the next key is noted as a gap (`gaps.py`), and later scans jump over it. The gaps describe the
+    present, so a scan that has outlasted a write neither uses nor notes them. A single key between two gaps is read by
+    its key, which costs less than a seek in every file.
+    """
+
+    __slots__ = (
+        "_caching",
+        "_compactor",
+        "_db",
+        "_deleted",
+        "_edges",
+        "_gaps",
+        "_get",
+        "_moment",
+        "_path",
+        "_splits",
+        "_write_options",
+        "_writer",
+    )
 
     _db: Any  # the stub does not know raw mode, in which every key and value is bytes
 
@@ -180,10 +292,20 @@ class RocksStorage:
         reading = ReadOptions()
         reading.fill_cache(False)  # type: ignore[call-arg]  # its stub lacks the argument
         self._db.set_read_options(reading)
+        self._caching = ReadOptions()
         self._get = self._db.get
         self._writer = self._db.write
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property in truth
+        self._gaps = Gaps()
+        self._edges: set[bytes] = set()  # a step from these keys gave up. The next time, a scan jumps without trying
+        self._moment = _Moment()
+        self._deleted = self._splits = 0
+        self._compactor = Compactor(self._db, _compact_options())
+        for file in [] if read_only else self._db.live_files():
+            if file["num_deletions"]:
+                work_bytes = file["num_deletions"] * _TOMBSTONE_WORK
+                self._compactor.owe("deletions", file["start_key"], file["end_key"], work_bytes)
 
     def get(self, key: bytes, /) -> bytes | None:
         try:
@@ -200,29 +322,215 @@ class RocksStorage:
             raise _failed("reading", error) from error
 
     def scan(self, begin: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        # rocksdict 0.3 ignores a lower bound, and a reverse scan includes the key that it starts from. So only the
-        # upper bound is set, and the lower one is checked here.
-        bounds = ReadOptions()
-        bounds.set_iterate_upper_bound(end)
+        return self._scan_down(begin, end) if reverse else self._scan_up(begin, end)
+
+    def _cursor(self, end: bytes | None, skipped_max: int = 0) -> Any:
+        """Return an iterator over the keys below `end`. With `skipped_max` 0, it never gives up."""
+        options = ReadOptions()
+        if end is not None:
+            options.set_iterate_upper_bound(end)
+        options.set_max_skippable_internal_keys(skipped_max)
+        return self._db.iter(options)
+
+    def _scan_up(self, begin: bytes, end: bytes) -> Iterator[Pair]:
+        moment, edges, position, jumps = self._moment, self._edges, begin, 0
+        moment.scans += 1
         try:
-            if not reverse:
-                yield from self._db.items(from_key=begin, read_opt=bounds)
-                return
-            for pair in self._db.items(backwards=True, from_key=end, read_opt=bounds):
-                if pair[0] < begin:
+            cursor = self._cursor(end, _SKIPPED_MAX)
+            key_of, value_of, step = cursor.key, cursor.value, cursor.next
+            while True:
+                if moment is self._moment:
+                    position, high = self._gaps.above(position)
+                    if high == position + b"\0" and position < end:
+                        if (value := self._get(position, None, self._caching)) is not None:
+                            yield position, value
+                        position, jumps = high, jumps + 1
+                        continue
+                if position >= end:
                     return
-                yield pair
+                cursor.seek(position)
+                last = None
+                while (key := key_of()) is not None:
+                    yield key, value_of()
+                    last = key
+                    if key in edges:
+                        jumps += 1
+                        break
+                    step()
+                else:
+                    if not _gave_up(cursor):
+                        return
+                    if last is not None:
+                        position = last + b"\0"
+                        self._note_edge(last)
+                    pair = self._search_up(moment, position, end)
+                    if pair is None:
+                        return
+                    yield pair
+                    key = pair[0]
+                position = key + b"\0"
         except Exception as error:
             raise _failed("scanning", error) from error
+        finally:
+            moment.scans -= 1
+            if jumps:
+                self._compactor.owe("scans", begin, position, jumps * _JUMP_WORK)
 
-    def batch(self) -> WriteBatch:
-        return WriteBatch(raw_mode=True)
+    def _scan_down(self, begin: bytes, position: bytes) -> Iterator[Pair]:
+        # rocksdict 0.3 ignores a lower bound, and an iterator that goes down looks one key ahead. So it would walk over
+        # what was deleted below the range. To prevent that, read the two lowest pairs upwards, and stop above them.
+        lowest = list(islice(self._scan_up(begin, position), 2))
+        if len(lowest) == 2:
+            yield from self._scan_down_to(lowest[1][0], position)
+        yield from reversed(lowest)
 
-    def write(self, batch: WriteBatch) -> None:
+    def _scan_down_to(self, floor: bytes, end: bytes) -> Iterator[Pair]:
+        """Yield the pairs below `end` and above `floor`, which is a key that exists."""
+        moment, edges, position, jumps = self._moment, self._edges, end, 0
+        moment.scans += 1
         try:
-            self._writer(batch, self._write_options)
+            cursor = self._cursor(position, _SKIPPED_MAX)
+            key_of, value_of, step = cursor.key, cursor.value, cursor.prev
+            while True:
+                if moment is self._moment:
+                    low, position = self._gaps.below(position)
+                    if position == low + b"\0" and low > floor:
+                        if (value := self._get(low, None, self._caching)) is not None:
+                            yield low, value
+                        position, jumps = low, jumps + 1
+                        continue
+                _seek_below(cursor, position)
+                last = None
+                while (key := key_of()) is not None:
+                    if key <= floor:
+                        return
+                    yield key, value_of()
+                    position = last = key
+                    if key in edges:
+                        jumps += 1
+                        break
+                    step()
+                else:
+                    _gave_up(cursor)  # it cannot be at its end, but it may have failed
+                    if last is not None:
+                        self._note_edge(last)
+                    position, value = self._search_down(moment, floor, position)
+                    if position <= floor:
+                        return
+                    yield position, value
+        except Exception as error:
+            raise _failed("scanning", error) from error
+        finally:
+            moment.scans -= 1
+            if jumps:
+                self._compactor.owe("scans", position, end, jumps * _JUMP_WORK)
+
+    def _note_edge(self, key: bytes) -> None:
+        if len(self._edges) >= _EDGES_MAX:
+            self._edges.clear()
+        self._edges.add(key)
+
+    def _search_up(self, moment: _Moment, begin: bytes, end: bytes) -> Pair | None:
+        """Return the first pair in `[begin, end)`, however many tombstones are before it."""
+        if moment is self._moment:
+            pair = self._note_gap(begin, end)
+            self._compactor.owe("scans", begin, end if pair is None else pair[0], _SEARCH_WORK)
+            return pair
+        cursor = moment.cursor
+        cursor.seek(begin)
+        cursor.status()
+        return (cursor.key(), cursor.value()) if cursor.valid() and cursor.key() < end else None
+
+    def _search_down(self, moment: _Moment, floor: bytes, end: bytes) -> Pair:
+        """Return the last pair below `end`, however many tombstones are after it. `floor` is a key below `end`."""
+        if moment is not self._moment:
+            cursor = moment.cursor
+            _seek_below(cursor, end)
+            cursor.status()
+            return cursor.key(), cursor.value()
+        # The iterator must not run into a known gap. So first find a key above that gap, or let the gap grow.
+        low, high = self._gaps.below(end)
+        while low > floor and self._note_gap(low, high) is None:
+            low, high = self._gaps.below(low)
+        cursor = self._cursor(high)
+        cursor.seek_for_prev(high)
+        cursor.status()
+        key = cursor.key()
+        self._gaps.add(key + b"\0", end)
+        self._compactor.owe("scans", key, end, _SEARCH_WORK)
+        return key, cursor.value()
+
+    def _note_gap(self, begin: bytes, end: bytes, skipped_max: int = 0) -> Pair | None:
+        """Find the first pair in `[begin, end)`, note the gap before it, and return it. Walks only outside known gaps.
+
+        Returns None if there is no pair, or if more than `skipped_max` tombstones in a row are before it.
+        """
+        position = begin
+        while True:
+            low, high = self._gaps.above(position)
+            if low >= end:
+                return None
+            position = end if high is None else min(high, end)
+            cursor = self._cursor(position, skipped_max)
+            cursor.seek(low)
+            if cursor.valid():
+                self._gaps.add(begin, cursor.key())
+                return cursor.key(), cursor.value()
+            if _gave_up(cursor):
+                return None
+            self._gaps.add(begin, position)
+
+    def batch(self) -> _RocksBatch:
+        return _RocksBatch()
+
+    def write(self, batch: _RocksBatch) -> None:
+        gaps = self._gaps
+        try:
+            if self._moment.scans:
+                self._moment.cursor = self._cursor(None)
+                self._moment = _Moment()
+            self._writer(batch.native, self._write_options)
+            # The puts come last. If the batch has put and deleted a key, that key is then not in a gap.
+            for begin, end in batch.ranges:
+                gaps.add(begin, end)
+            gaps.deleted(batch.deleted)
+            inside = gaps.put(batch.written)
+            if inside:
+                self._check_split(inside)
+            if batch.deleted:
+                self._check_deleted(batch.deleted)
         except Exception as error:
             raise _failed("writing", error) from error
+
+    def _check_deleted(self, keys: list[bytes]) -> None:
+        """Note the gaps at some of the deleted keys, and let the gaps below them grow."""
+        self._compactor.owe("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_WORK)
+        chosen = keys[-self._deleted % _CHECK_EVERY :: max(_CHECK_EVERY, len(keys) // _CHECKS_MAX)]
+        self._deleted += len(keys)
+        for key in sorted(chosen, reverse=True):  # so that each walk ends at the gap that was noted before it
+            self._note_gap(key, _AFTER_ALL_KEYS, _CHECKED_MAX)
+            low, high = self._gaps.below(key)
+            if low:
+                self._note_gap(low, high, _CHECKED_MAX)
+
+    def _check_split(self, keys: list[bytes]) -> None:
+        """Forget the gaps beside some of the keys that were put into gaps, if these gaps have few tombstones."""
+        chosen = keys[-self._splits % _CHECK_EVERY :: _CHECK_EVERY]
+        self._splits += len(keys)
+        for key in chosen:
+            after = key + b"\0"
+            for low, high in ((self._gaps.below(key)[1], key), (after, self._gaps.above(after)[0])):
+                cursor = self._cursor(high, _SKIPPED_MAX)
+                cursor.seek(low)
+                if _gave_up(cursor):
+                    self._compactor.owe("scans", low, high, _CHECK_EVERY * _TOMBSTONE_WORK)
+                elif low < high:
+                    self._gaps.forget(low)
+
+    def reclaim(self, needed_bytes: int, /) -> None:
+        allowed_bytes = needed_bytes * _DISK_PER_NEEDED_BYTE_MAX + _WASTE_BYTES_MIN
+        if self._compactor.size_bytes(b"", _AFTER_ALL_KEYS) > allowed_bytes:
+            self._compactor.owe("space", b"", _AFTER_ALL_KEYS, math.inf)
 
     def flush(self) -> None:
         try:
@@ -239,8 +547,11 @@ class RocksStorage:
 
     def close(self) -> None:
         try:
+            self._compactor.stop()
             self._db.close()
         except DbClosedError:
             return
         except Exception as error:
-            raise _failed("closing", error) from error
+            # rocksdict flushes first. After a compaction was broken off, that fails, but it still closes.
+            if "Shutdown in progress" not in str(error):
+                raise _failed("closing", error) from error

@@ -9,16 +9,14 @@ time it needs a snapshot.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from types import ModuleType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from kvstore.cli.main import run
 from kvstore.raft import flush
 from kvstore.raft.log import opening
 from kvstore.raft.log.wal import Wal
 from kvstore.state import machine, sessions
-from kvstore.system.env import Files
 
 FLUSH_REQUESTS = 150
 SEGMENT_BYTES = 32 * 1024
@@ -31,19 +29,8 @@ COMMAND_LOG_TAIL_BYTES = 160 * 1024
 
 class SmallWal(Wal):
     @classmethod
-    def open(
-        cls,
-        files: Files,
-        directory: str,
-        *,
-        node_id: str,
-        segment_bytes: int = SEGMENT_BYTES,
-        log: Callable[[str], None] | None = None,
-        in_thread: Callable[[Callable[[], None]], None] | None = None,
-    ) -> Wal:
-        return super().open(
-            files, directory, node_id=node_id, segment_bytes=segment_bytes, log=log, in_thread=in_thread
-        )
+    def open(cls, *args: Any, **kwargs: Any) -> Wal:
+        return super().open(*args, **{"segment_bytes": SEGMENT_BYTES, **kwargs})
 
 
 def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:

@@ -81,6 +81,9 @@ class InMemory:
     def batch(self) -> MemoryBatch:
         return MemoryBatch()
 
+    def reclaim(self, needed_bytes: int, /) -> None:
+        """Do nothing: a deleted key takes no space here."""
+
     def _check(self, what: str) -> None:
         raise NotImplementedError
 

@@ -197,6 +197,9 @@ class Node:
     def queues(self) -> dict[str, int]:
         return {"writes": 0}
 
+    def has_started(self) -> bool:
+        return True
+
     def times(self) -> dict[str, Meter]:
         return {"commit": Meter(), "fsync": Meter(), "apply": Meter()}
 

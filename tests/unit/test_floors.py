@@ -34,7 +34,7 @@ KVSTORE = {
     "installed": {"errors"},
     "system": {"errors", "addresses", "installed"},
     "redis": {"model", "work"},
-    "state": GROUND | {"system.shortage", "redis"},
+    "state": GROUND | {"system.compactor", "system.shortage", "redis"},
     "raft": GROUND | OUTSIDE,
     "server": GROUND | OUTSIDE | {"state", "raft", "redis"},
     "client": GROUND | {"system"},

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ from kvstore.raft.alarm import SOONEST_S, Alarm
 from kvstore.raft.config import RaftConfig
 from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.members import Configuration
-from kvstore.raft.replicas import RETRY_S, Replicas
+from kvstore.raft.replicas import AWAY_S, RETRY_S, Replicas
 from kvstore.raft.roster import UNKNOWN_MAX, Roster, own_identity
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
@@ -170,6 +171,7 @@ class FakeEngine:
         self.next: dict[str, int] = {}
         self.match: dict[str, int] = {}
         self.connected: set[str] = set()
+        self.wal = SimpleNamespace(first_index=40, last_index=200, entries=(), bytes_from=lambda _index: 0)
 
     def match_index(self, peer: str) -> int:
         return self.match.get(peer, 0)
@@ -206,6 +208,9 @@ class FakeSnapshots:
     def send(self, peer: str, done: Callable[[KvError | None, Checkpoint | None], None]) -> None:
         self.begun.append(peer)
         self.finish = done
+
+    def offer_to(self, peer: str) -> None:
+        """Says that the snapshot is still being written."""
 
     def cancel(self, peer: str) -> None:
         self.cancelled.append(peer)
@@ -297,7 +302,7 @@ def test_the_log_is_kept_for_a_peer_that_receives_a_snapshot() -> None:
     world.ask()
     assert world.replicas.lowest_needed(90) == 0
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
-    assert world.replicas.lowest_needed(90) == 0, "the peer has not said yet what it has"
+    assert world.replicas.lowest_needed(90) == 50, "the peer has not said yet what it has"
     world.engine.match["b"] = 60
     assert world.replicas.lowest_needed(90) == 60
     world.engine.match["b"] = 110
@@ -313,6 +318,9 @@ def test_the_log_is_not_kept_for_a_peer_that_does_not_follow(how: str) -> None:
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
     if how == "away":
         world.transport.gone.add("b")
+        world.time.advance(AWAY_S - 1)
+        assert world.replicas.lowest_needed(90) == 50, "it may only be restarting"
+        world.time.advance(2)
     elif how == "removed":
         world.replicas.set_members({"c"})
     elif how == "leads no more":

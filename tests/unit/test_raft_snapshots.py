@@ -7,10 +7,9 @@ import errno
 import pytest
 
 from kvstore.errors import KvError, StartupError
-from kvstore.raft.flush import LOG_SNAPSHOT_BYTES_MAX
 from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
-from kvstore.raft.replicas import RETRY_S
+from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
 from tests.raft_cluster import Cluster
 
 
@@ -42,19 +41,22 @@ def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: py
         full.setattr(node._snapshots._receiver, "_prepare", no_space)
         cluster.time.advance(4 * RETRY_S)
         assert 2 <= len(taken) <= 5
+        assert leader.status().alarms == ("snapshot_failed:c",)
     assert (leader.is_leader, leader.term) == (True, term)  # c receives signs of life, and starts no election
     assert node.failure is None
     cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * RETRY_S)
+    cluster.until(lambda: not leader.status().alarms)
 
 
-@pytest.mark.parametrize("log_bytes_max", [LOG_SNAPSHOT_BYTES_MAX, 0])
+@pytest.mark.parametrize("log_bytes_max", [LOG_MARGIN_BYTES, 0])
 def test_a_flush_between_a_snapshot_and_the_entries_after_it(
     monkeypatch: pytest.MonkeyPatch, log_bytes_max: int
 ) -> None:
     """The log is kept for a peer that will soon receive it. If the log has become too long by then, the peer
     needs another snapshot."""
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
-    monkeypatch.setattr("kvstore.raft.flush.LOG_SNAPSHOT_BYTES_MAX", log_bytes_max)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)
     cluster, leader, node = lagging()
     sent = leader._replicas._sent
     snapshots = []
@@ -81,6 +83,60 @@ def test_a_flush_between_a_snapshot_and_the_entries_after_it(
     assert len(snapshots) == (1 if log_bytes_max else 2)
     leader._flush._ended(leader.machine.flush(), None)
     assert cluster.wal("a").first_index == leader.machine.applied_index, "the log is not kept for any peer any more"
+
+
+def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> tuple[Cluster, list[int]]:
+    """Return a cluster in which c needs a snapshot of 200 kB, and the indexes of the snapshots that were sent.
+
+    The link carries 100 kB a second of snapshots. Meanwhile this share of it is written, and the leader flushes often.
+    """
+    monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", 10_000)
+    monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 10_000)
+    cluster = Cluster()
+    cluster.start("a", "b", "c")
+    leader = cluster.lead("a")
+    cluster.commit("x" * 200_000)
+    cluster.make_lag("c")
+    cluster.machine("a").flush_every = 2
+    sent, snapshots = leader._replicas._sent, []
+
+    def sent_slowly(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
+        assert checkpoint is not None
+        snapshots.append(checkpoint.index)
+        for step in range(20 if len(snapshots) == 1 else 0):
+            cluster.time.call_later(step / 10, cluster.propose, leader, f"{step:{int(10_000 * writes_per_link)}}")
+        cluster.time.call_later(2.0, sent, peer, error, checkpoint)
+
+    monkeypatch.setattr(leader._replicas, "_sent", sent_slowly)
+    return cluster, snapshots
+
+
+def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log grows with the size of the snapshot, but only on the disk. Afterwards it is short again."""
+    cluster, snapshots = slow_snapshots(monkeypatch, 0.9)
+    leader, wal = cluster.nodes["a"], cluster.wal("a")
+    send = leader._snapshots.send
+    # The snapshot is known to be on its way for a heartbeat at least.
+    monkeypatch.setattr(leader._snapshots, "send", lambda *asked: (send(*asked), leader._snapshots._pace.sent(2**24)))
+    cluster.start("c")
+    cluster.until(lambda: wal.size_bytes > 150_000)
+    assert sum(len(payload) for payload, _, _ in wal.entries if isinstance(payload, bytes)) < 50_000
+    cluster.time.advance(3.0)
+    assert cluster.machine("c").payloads == cluster.machine("a").payloads
+    assert (len(snapshots), leader.status().alarms) == (1, ())
+    assert wal.size_bytes < 50_000
+
+
+def test_a_peer_whose_link_is_too_slow_raises_an_alarm_and_bounds_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, snapshots = slow_snapshots(monkeypatch, 3.0)
+    leader = cluster.nodes["a"]
+    cluster.start("c")
+    cluster.until(lambda: leader.status().alarms == ("follower_too_slow:c",))
+    assert cluster.has_logged("a", "peer cannot catch up")
+    assert cluster.wal("a").size_bytes < 400_000
+    cluster.until(lambda: not leader.status().alarms, within_s=20.0)  # the writes have ended
+    assert len(snapshots) == 2
 
 
 def test_a_node_that_cannot_open_a_snapshot_stops_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:

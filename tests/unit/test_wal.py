@@ -584,3 +584,21 @@ def test_closing_makes_everything_durable() -> None:
     add(wal, 4, 4)
     with pytest.raises(AssertionError):
         wal.sync()
+
+
+def test_unloaded_entries_come_from_the_disk_and_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 1000)
+    files = FaultyFiles()
+    wal = Wal.open(files, "/wal", node_id="n", segment_bytes=2048)
+    entries = [(bytes([17 if index == 5 else 16, index]) * 100, index, 1) for index in range(1, 60)]
+    for entry in entries:
+        wal.append(*entry)
+        wal.sync()
+    wal.close()
+    wal = Wal.open(files, "/wal", node_id="n", segment_bytes=2048, applied_index=40)
+    assert [index for payload, index, _ in wal.entries if isinstance(payload, bytes)] == [5, *range(40, 60)]
+    assert wal.loaded(wal.entries) == entries
+    assert wal.loaded(wal.entries[10:12]) == entries[10:12]
+    files.open(f"/wal/{min(files.list_dir('/wal'))}").write_at(200, [b"damage"])
+    with pytest.raises(OSError, match="entry 1 fails its checksum"):
+        wal.loaded(wal.entries)

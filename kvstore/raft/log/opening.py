@@ -11,7 +11,8 @@ from kvstore.system.env import Environment, Log
 def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
     """Open the log in `directory`, or create it there. If it raises `StartupError` or OSError, nothing stays open."""
     node_id = f"{env.chance.getrandbits(64):016x}"
-    wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=remover(env, log))
+    in_thread, applied = remover(env, log), machine.applied_index
+    wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
     try:
         reconcile(wal, machine, log)
     except BaseException:

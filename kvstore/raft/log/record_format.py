@@ -151,6 +151,12 @@ def _read_header(seed: int, data: bytes, offset: int, position: int) -> _RecordH
     return _RecordHeader(kind, payload_bytes, position - since_batch_start, index, term, payload_checksum)
 
 
+def payload_of(seed: int, record: bytes, position: int) -> bytes | None:
+    """Return the payload of a whole record that was written at `position`. Return None if the record is damaged."""
+    found, payload = _read_header(seed, record, 0, position), record[RECORD_HEADER_BYTES:]
+    return payload if found is not None and crc32c(0, payload) == found.payload_checksum else None
+
+
 class Tail(NamedTuple):
     """The place where a segment's readable records end."""
 

@@ -1,7 +1,8 @@
 """The write-ahead log: Raft's entries, term and vote. A node promises nothing that is not durable here.
 
 The newest part of the log is also in memory (`entries`), because the engine reads it all the time. The disk is read
-only on opening. `record_format.py` describes the files, and how a torn tail differs from damage.
+only on opening, and for a peer that is very far behind (`unload_before`). `record_format.py` describes the files, and
+how a torn tail differs from damage.
 
 Rules:
 
@@ -24,12 +25,17 @@ The log does not judge entries. The caller must append and truncate by Raft's ru
 
 from __future__ import annotations
 
+import errno
+from bisect import bisect_right
 from collections.abc import Callable
-from typing import NamedTuple
+from contextlib import closing
+from itertools import groupby
+from typing import NamedTuple, cast
 
 from msgspec import Struct
 
 from kvstore.errors import StartupError
+from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.record_format import (
     FORMAT_VERSION,
     RECORD_HEADER_BYTES,
@@ -43,6 +49,7 @@ from kvstore.raft.log.record_format import (
     decode_segment_header,
     encode_record_header,
     encode_segment_header,
+    payload_of,
     read_records,
     seed_of,
 )
@@ -50,6 +57,10 @@ from kvstore.system.env import File, Files
 from kvstore.system.shortage import lacked_by
 
 SEGMENT_BYTES = 64 * 1024 * 1024
+# The log is longer than this only while a peer catches up. Then the older payloads are only on the disk.
+MEMORY_BYTES_MAX = 256 * 1024 * 1024
+# More than the header of a segment, which has two names and six numbers.
+_HEADER_BYTES_MAX = 4096
 _SUFFIX = ".wal"
 _TEMPORARY = "next.tmp"
 # Zeroes are written up to the next multiple of this. If each sync writes 10 KiB, only one sync in 25 makes the file
@@ -66,6 +77,19 @@ _ADVICE = (
 class _Segment(NamedTuple):
     start_position: int
     path: str
+
+
+class _Unloaded(Struct, gc=False):
+    """Takes the place of a DATA payload that is only on the disk. It knows its length, and its first byte: the kind."""
+
+    size_bytes: int
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+    def __getitem__(self, at: int) -> int:
+        assert at == 0, "only `Wal.loaded` can read an unloaded payload"
+        return EntryKind.DATA
 
 
 class _Batch(Struct):
@@ -97,6 +121,7 @@ class Wal:
             tuple[bytes, int, int]
         ] = []  # (payload, index, term), without gaps; always the same list object
         self._positions: list[int] = []  # the position of each entry's record
+        self._loaded_from = 0  # the DATA payloads of entries below this index are only on the disk
         self.size_bytes = 0
         self.position = 0
         self.term_position = 0  # the end of the last record that holds a term or a vote
@@ -137,6 +162,52 @@ class Wal:
         if not self.entries or not 0 <= (offset := index - self.entries[0][1]) < len(self.entries):
             return None
         return self.entries[offset][2]
+
+    def bytes_from(self, index: int) -> int:
+        """Return the size of the log on the disk from an entry on. If that entry was dropped, from the first one."""
+        at = max(index - self.first_index, 0)
+        return self.position - self._positions[at] if at < len(self._positions) else 0
+
+    def loaded(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
+        """Return a slice of `entries` with all its payloads, also those that were unloaded. Raises OSError."""
+        if not entries or entries[0][1] >= self._loaded_from:
+            return entries
+        unloaded = entries[: self._loaded_from - entries[0][1]]
+        positions, first, starts = self._positions, self.first_index, [start for start, _ in self._segments]
+        found = []
+        for after, group in groupby(unloaded, lambda entry: bisect_right(starts, positions[entry[1] - first])):
+            start, path = self._segments[after - 1]
+            with closing(self._files.open(path)) as file:
+                try:
+                    to_offset = decode_segment_header(file.read_at(0, _HEADER_BYTES_MAX))[1] - start
+                except Damaged as error:
+                    raise OSError(errno.EIO, f"{path} is damaged: {error.reason}") from error
+                for placeholder, index, term in group:
+                    if placeholder[0] != EntryKind.DATA:
+                        found.append((placeholder, index, term))
+                        continue
+                    position = positions[index - first]
+                    record = file.read_at(position + to_offset, RECORD_HEADER_BYTES + len(placeholder))
+                    payload = payload_of(self._seed, record, position)
+                    if payload is None:
+                        raise OSError(errno.EIO, f"{path} is damaged: entry {index} fails its checksum")
+                    found.append((payload, index, term))
+        return found + entries[len(found) :]
+
+    def unload_before(self, index: int) -> None:
+        """Free the DATA payloads of synced entries below `index`, except for the last `MEMORY_BYTES_MAX` of the log.
+
+        After that, only `loaded` can read them. Costs O(freed).
+        """
+        entries, positions, first = self.entries, self._positions, self.first_index
+        at = max(self._loaded_from - first, 0)
+        stop = min(index, self.durable_index) - first
+        while at < stop and positions[at] < positions[-1] - MEMORY_BYTES_MAX:
+            payload, entry_index, term = entries[at]
+            if payload[0] == EntryKind.DATA:
+                entries[at] = (cast(bytes, _Unloaded(len(payload))), entry_index, term)
+            at += 1
+            self._loaded_from = first + at
 
     # --- changes: in memory at once, durable after a sync -------------------------------------------------------------
 
@@ -208,6 +279,7 @@ class Wal:
         self.size_bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
         del self.entries[keep:], self._positions[keep:]
         last = self.last_index
+        self._loaded_from = min(self._loaded_from, last + 1)
         self.durable_index = min(self.durable_index, last)
         self._covered_index = min(self._covered_index, last)
 
@@ -379,12 +451,14 @@ class Wal:
         segment_bytes: int = SEGMENT_BYTES,
         log: Callable[[str], None] | None = None,
         in_thread: Callable[[Callable[[], None]], None] | None = None,
+        applied_index: int = 0,
     ) -> Wal:
         """Open the log in `directory`, or create it there.
 
         `node_id` is stored when the log is created. Later it is ignored, and `.node_id` is the stored one. `log` gets a
         line if a torn tail was cut off. `in_thread` runs a function in a thread; the log uses it to remove old
-        segments, which takes milliseconds. Without it, they are removed on the loop.
+        segments, which takes milliseconds. Without it, they are removed on the loop. If the log is very long, payloads
+        below `applied_index` are unloaded.
 
         Raises `StartupError` (`wal_damaged`, `data_format_newer`), and OSError if the disk is full or fails.
         """
@@ -401,7 +475,7 @@ class Wal:
             newest = _read_segment(files, segments[-1], None)
             wal = cls(files, directory, newest.header.node_id, segment_bytes)
             try:
-                wal._load(segments, newest, log)
+                wal._load(segments, newest, log, applied_index)
             except BaseException:
                 wal.release()
                 raise
@@ -428,7 +502,9 @@ class Wal:
         self._body_start = batch.offset
         self._end_offset, self._zeroed_until = batch.end_offset, batch.zeroed_until
 
-    def _load(self, segments: list[_Segment], newest: _Loaded, log: Callable[[str], None] | None) -> None:
+    def _load(
+        self, segments: list[_Segment], newest: _Loaded, log: Callable[[str], None] | None, applied_index: int
+    ) -> None:
         kept = newest.header.kept_position
         for record in newest.records:
             if record.kind == RecordKind.KEEP:
@@ -439,6 +515,8 @@ class Wal:
             raise StartupError(f"{self._segment_at(kept).path} is missing. {_ADVICE}", code="wal_damaged")
         for segment, following in zip(self._segments, self._segments[1:], strict=False):
             self._replay(segment, _read_segment(self._files, segment, following.start_position))
+            self.durable_index = self.last_index
+            self.unload_before(applied_index)
         self._replay(self._segments[-1], newest)
 
         tail = newest.tail

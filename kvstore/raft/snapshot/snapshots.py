@@ -98,6 +98,11 @@ class Snapshots:
         """Whether a thread may be using the state machine now."""
         return self._worker.is_busy
 
+    def offer_to(self, peer: str) -> Offer | None:
+        """Return the snapshot that is on its way to a peer; None if there is none, or it is still being written."""
+        recipient = self._recipients.get(peer)
+        return None if recipient is None else recipient.copy.offer
+
     @property
     def receiving_bytes(self) -> tuple[int, int]:
         """(received, total) of the snapshot that is arriving here; zeroes if there is none."""

@@ -31,6 +31,7 @@ from kvstore.errors import KvError
 from kvstore.model import Member
 from kvstore.raft import engine, flush
 from kvstore.raft.log import opening
+from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.storage_failure import StorageFailure
@@ -127,6 +128,7 @@ def _small_limits(chance: Random) -> Iterator[None]:
         # Larger than any entry of the workloads, because the engine would split larger ones.
         (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 4096]) * 1024),
         (opening, "Wal", SmallWal),
+        (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),
         (state_machine, "FLUSH_REQUESTS", chance.choice([10, 40, 120, 2000])),
         # Frames with an event or two, and small windows that are soon used up, so that watches fall behind.

@@ -75,7 +75,7 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
     patches.rewrite(
         StateFlush,
         "_ended",
-        ("self._wal.drop_before(self._lowest_needed(index), LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
+        ("self._wal.drop_before(needed, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
     )
 
 

@@ -1,0 +1,111 @@
+"""Ranges of keys that are known to be empty. A scan jumps over them, and so over the tombstones in them.
+
+This is a cache. It may forget any gap, but it must be told of every key that is put. Then it never changes an answer.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Sequence
+from itertools import repeat
+
+# Enough for 25,000 gaps between keys of 50 bytes. Above this size, the gap that was used longest ago is forgotten.
+BYTES_MAX = 8 * 1024 * 1024
+# The memory of a gap without its two keys.
+_GAP_BYTES = 220
+# To split or join gaps costs some microseconds for a key, and a write cannot pause. Larger writes note less.
+KEYS_NOTED_MAX = 4096
+
+
+class Gaps:
+    """A set of ranges `[low, high)` that neither overlap nor touch. Each method costs one binary search for a key."""
+
+    __slots__ = ("_bounds", "_bytes", "_sizes")
+
+    def __init__(self) -> None:
+        self._bounds: list[bytes] = []  # low, high, low, high … in order. So a key at an odd place is in a gap
+        self._sizes: OrderedDict[bytes, int] = OrderedDict()  # bytes of memory by `low`; the last was used last
+        self._bytes = 0
+
+    def above(self, key: bytes) -> tuple[bytes, bytes | None]:
+        """Return the first range from `key` on that may have keys. Its end is None if no gap follows."""
+        bounds = self._bounds
+        at = bisect_right(bounds, key)
+        if at & 1:
+            self._sizes.move_to_end(bounds[at - 1])
+            key = bounds[at]
+            at += 1
+        return key, bounds[at] if at < len(bounds) else None
+
+    def below(self, key: bytes) -> tuple[bytes, bytes]:
+        """Return the last range below `key` that may have keys."""
+        bounds = self._bounds
+        at = bisect_left(bounds, key)
+        if at & 1:
+            at -= 1
+            key = bounds[at]
+            self._sizes.move_to_end(key)
+        return bounds[at - 1] if at else b"", key
+
+    def add(self, low: bytes, high: bytes) -> None:
+        """Note that there is no key in `[low, high)`."""
+        if low >= high:
+            return
+        bounds = self._bounds
+        first, last = bisect_left(bounds, low), bisect_right(bounds, high)
+        if first & 1:
+            first -= 1
+            low = bounds[first]
+        if last & 1:
+            high = bounds[last]
+            last += 1
+        self._replace(first, last, [low, high])
+
+    def forget(self, key: bytes) -> None:
+        """Forget the gap that `key` is in, if there is one."""
+        at = bisect_right(self._bounds, key)
+        if at & 1:
+            self._replace(at - 1, at + 1, [])
+
+    def deleted(self, keys: Sequence[bytes]) -> None:
+        """Let the gaps beside deleted keys grow. Other deleted keys are not noted: most have no tombstones beside."""
+        bounds = self._bounds
+        for key in keys[:KEYS_NOTED_MAX]:
+            at = bisect_right(bounds, key)
+            if not at & 1 and ((at and bounds[at - 1] == key) or (at < len(bounds) and bounds[at] == key + b"\0")):
+                self.add(key, key + b"\0")
+
+    def put(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Split the gaps that keys were put into. Returns these keys."""
+        bounds = self._bounds
+        inside: list[bytes] = []
+        # Seldom is a key in a gap. This finds that out without a line of Python for each key.
+        if not any(at & 1 for at in set(map(bisect_right, repeat(bounds), keys))):
+            return inside
+        last = b""
+        for key in keys:
+            at = bisect_right(bounds, key)
+            if at & 1:
+                low, after, high = bounds[at - 1], key + b"\0", bounds[at]
+                if len(inside) >= KEYS_NOTED_MAX:  # forget the part in which more keys may follow
+                    last = last or max(keys)
+                    after = max(after, last + b"\0")
+                halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])
+                self._replace(at - 1, at + 1, halves)
+                inside.append(key)
+        return inside
+
+    def _replace(self, first: int, last: int, new: list[bytes]) -> None:
+        bounds, sizes = self._bounds, self._sizes
+        for at in range(first, last, 2):
+            self._bytes -= sizes.pop(bounds[at])
+        bounds[first:last] = new
+        for at in range(0, len(new), 2):
+            size = sizes[new[at]] = len(new[at]) + len(new[at + 1]) + _GAP_BYTES
+            self._bytes += size
+        while self._bytes > BYTES_MAX:
+            low, size = sizes.popitem(last=False)
+            self._bytes -= size
+            at = bisect_left(bounds, low)
+            del bounds[at : at + 2]
