@@ -658,6 +658,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `version`: that of the node's program. `cluster_version` is a number of its own (`versions.py`).
     - `alarms`: has "quota" while the store is as large as its quota allows. A leader has "follower_too_slow:NAME" or
       "snapshot_failed:NAME" for a member that cannot catch up.
+    - `behind`: says in words how the node lags behind its leader. Empty if it is up to date, as far as it knows.
     - `size_bytes`: the size of all records and of the history that is kept.
     - `node_id`: the id of the node's log, the same as `Member.node_id`.
     - `tls`: `required`, `optional` or `off`. Empty if the node runs an older version.
@@ -690,6 +691,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     relays: bool = False
     clock_ms: int = 0
     ancestors: tuple[str, ...] = ()
+    behind: str = ""
 
 
 # --- between consensus and the state machine -------------------------------------------------------------------------

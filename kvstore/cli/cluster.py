@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import click
+import msgspec
 
 from kvstore.cli.options import Connection, NodeName, connection_options, output_option
 from kvstore.cli.text import as_json, print_json, print_result, print_table, progress, say
 from kvstore.client.client import Client
-from kvstore.client.members import member_status
+from kvstore.client.members import member_status, newest_status
 from kvstore.errors import KvError, OutcomeUnknown, Refused
 from kvstore.model import Member, NodeStatus
 
@@ -60,7 +61,7 @@ def status(digest: bool, output: str, connection: Connection) -> int:
             ]
         )
     else:
-        print_table(STATUS_COLUMNS, [_status_row(member, answer) for member, answer in nodes])
+        print_table(STATUS_COLUMNS, [_status_row(member, answer, _problems(nodes)) for member, answer in nodes])
     if why_not:
         say(f"the cluster cannot be used now: {why_not}", err=True)
     return UNAVAILABLE if why_not else 0
@@ -76,27 +77,32 @@ def health(output: str, connection: Connection) -> int:
       kvstore health
       kvstore health --timeout 60            wait for a cluster that is starting
 
-    If a majority answers and the cluster accepts writes, the exit code is 0, even if a node is down. Otherwise it is 3,
-    after --timeout seconds.
+    If a majority answers and the cluster accepts writes, the exit code is 0, even if a node is down or behind. The
+    output names such nodes. Otherwise the exit code is 3, after --timeout seconds.
     """
 
-    async def look(client: Client) -> tuple[str, str]:
+    async def look(client: Client) -> tuple[str, Answers]:
         try:
             await _probe(client)
             nodes = await _ask_all(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
         except KvError as error:
-            return str(error), ""
-        return await _why_unusable(client, nodes), _who_answers(nodes)
+            return str(error), []
+        return await _why_unusable(client, nodes), nodes
 
-    why_not, who = connection.call(look)
-    text = f"not healthy: {why_not}" if why_not else f"healthy: {who}"
-    print_result(output, {"healthy": not why_not, "reason": why_not}, text)
+    why_not, nodes = connection.call(look)
+    text = f"not healthy: {why_not}" if why_not else f"healthy: {_who_answers(nodes)}"
+    print_result(output, {"healthy": not why_not, "reason": why_not, "problems": _problems(nodes)}, text)
     return UNAVAILABLE if why_not else 0
 
 
 async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Answers:
-    """Ask every member that has an address for clients for its status. Raises `KvError` if no node answers."""
-    members = [member for member in (await client.status()).members if member.client_address]
+    """Ask every member for its status. Raises `KvError` if no node answers.
+
+    A node may not know that it is behind. So each has `_STATUS_TIMEOUT_S` to apply what any of them has committed. If
+    it does not, its status gets a reason in `behind`.
+    """
+    wait_s = min(timeout_s, _STATUS_TIMEOUT_S)
+    members = (await newest_status(client, leader_timeout=wait_s)).members
 
     async def ask(member: Member) -> NodeStatus | KvError:
         try:
@@ -104,7 +110,36 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
         except KvError as error:
             return error
 
-    return list(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
+    answers = await asyncio.gather(*map(ask, members))
+    committed = max((answer.commit_index for answer in answers if not isinstance(answer, KvError)), default=0)
+
+    async def compared(member: Member, answer: NodeStatus | KvError) -> NodeStatus | KvError:
+        if isinstance(answer, KvError) or answer.storage_error or answer.behind:
+            return answer
+        applied = answer.applied_index
+        with suppress(KvError, TimeoutError):  # then its last answer counts
+            async with asyncio.timeout(wait_s):
+                while applied < committed:
+                    await asyncio.sleep(_POLL_S)
+                    applied = (await member_status(client, member)).applied_index
+        if applied >= committed:
+            return answer
+        return msgspec.structs.replace(answer, behind=f"it is {committed - applied} entries behind")
+
+    return list(zip(members, await asyncio.gather(*map(compared, members, answers)), strict=True))
+
+
+def _problems(nodes: Answers) -> dict[str, str]:
+    """Return, by name, why members do not do their part."""
+    has_leader = any(not isinstance(answer, KvError) and answer.leader for _, answer in nodes)
+
+    def problem(answer: NodeStatus | KvError) -> str:
+        if isinstance(answer, KvError):
+            return answer.message
+        is_cut_off = has_leader and not answer.leader
+        return answer.storage_error or answer.behind or ("it knows no leader" if is_cut_off else "")
+
+    return {member.name: why for member, answer in nodes if (why := problem(answer))}
 
 
 async def _probe(client: Client) -> None:
@@ -133,10 +168,16 @@ async def _why_unusable(client: Client, nodes: Answers) -> str:
 
 
 def _who_answers(nodes: Answers) -> str:
-    voters = [(member.name, answer) for member, answer in nodes if member.voter]
-    silent = [name for name, answer in voters if isinstance(answer, KvError)]
-    missing = f" (not {', '.join(silent)})" if silent else ""
-    return f"{len(voters) - len(silent)} of {len(voters)} voters answer{missing}"
+    problems = _problems(nodes)
+    voters = [member.name for member, _ in nodes if member.voter]
+    silent = [member.name for member, answer in nodes if member.voter and isinstance(answer, KvError)]
+    working = [name for name in voters if name not in problems]
+    text = f"{len(working)} of {len(voters)} voters answer"
+    text += " and are up to date" if len(working) + len(silent) < len(voters) else ""
+    text += f" (not {', '.join(silent)})" if silent else ""
+    for name, why in problems.items():
+        text += "" if name in silent else f"; {'' if name in voters else 'learner '}{name}: {why}"
+    return text
 
 
 force_option = click.option(
@@ -225,7 +266,7 @@ def list_(output: str, connection: Connection) -> None:
     \b
       kvstore member list
     """
-    members = connection.call(lambda client: client.status()).members
+    members = connection.call(lambda client: newest_status(client, leader_timeout=_STATUS_TIMEOUT_S)).members
     if output == "json":
         print_json(as_json(members))
         return
@@ -295,10 +336,11 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
     print_result(output, {"leader": leader}, f"{leader or 'nobody yet'} leads")
 
 
-def _status_row(member: Member, answer: NodeStatus | KvError) -> tuple[str, ...]:
+def _status_row(member: Member, answer: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:
     if isinstance(answer, KvError):
         what, note = ("another node", answer.message) if answer.code == "wrong_node" else ("unreachable", answer.code)
         return (member.name, member.client_address, what, "", "", "", "", "", "", note)
+    notes = problems.get(member.name), *(f"alarm: {alarm}" for alarm in answer.alarms), answer.digest
     return (
         member.name,
         member.client_address,
@@ -309,7 +351,7 @@ def _status_row(member: Member, answer: NodeStatus | KvError) -> tuple[str, ...]
         str(answer.applied_index),
         str(answer.revision),
         answer.tls,
-        answer.storage_error or ", ".join(f"alarm: {alarm}" for alarm in answer.alarms) or answer.digest,
+        ", ".join(filter(None, notes)),
     )
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.client.client import Client
-from kvstore.errors import KvError, Refused
+from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.model import Member, NodeStatus
 
 
-async def newest_status(client: Client) -> NodeStatus:
+async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:
     """Return the leader's status. If the leader cannot be asked, return the status of any node, which may know only an
     older list of members. Raises `KvError`."""
     status = await client.status()
     with suppress(KvError, ValueError):
-        status = await client.status(status.leader_client_address)
+        status = await client.status(status.leader_client_address, timeout=leader_timeout)
     return status
 
 
@@ -23,6 +23,8 @@ async def member_status(
 ) -> NodeStatus:
     """Return a member's status. Raises `Refused` (`wrong_node`) if another node answers at the member's address, and
     any other `KvError` if no node answers."""
+    if not member.client_address:
+        raise Unavailable(f"{member.name} has not told the cluster an address for clients")
     try:
         status = await client.status(member.client_address, digest=digest, timeout=timeout)
     except ValueError as error:  # earlier versions accepted any text as an address

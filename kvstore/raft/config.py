@@ -39,6 +39,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a Raft node at one moment.
 
     - `role`: leader, candidate, follower, learner, removed or failed.
+    - `behind`: how this node is behind the cluster (`lag.py`); empty if it is up to date.
     - `storage_error`: why the storage failed; empty if it works.
     - `common_version`: the version that all members understand; 0 until this node has heard from each of them.
     - `receiving_bytes`: (received, total) of the snapshot that is arriving here; zeroes if there is none.
@@ -57,6 +58,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     common_version: int
     receiving_bytes: tuple[int, int]
     dropped: Mapping[str, int]
+    behind: str
     alarms: tuple[str, ...] = ()
 
 

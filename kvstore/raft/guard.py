@@ -31,6 +31,7 @@ from msgspec import Struct
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.fsm import EntryKind
+from kvstore.raft.lag import Lag
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, MalformedConfiguration
 from kvstore.raft.wire.messages import (
@@ -123,6 +124,7 @@ class Guard:
         self.applied_members = Configuration()
         self.applied_last = (0, 0)
         self.was_member = False
+        self.lag = Lag()
         self.dropped: Counter[str] = Counter()
         self._acked: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
         self._heard_at: dict[str, float] = {}  # when each peer last answered in this term
@@ -180,6 +182,7 @@ class Guard:
             return self._drop("malformed")
         if not self._is_the_leader(peer, m.term):
             return self._drop("two_leaders")
+        self.lag.heard_append(m.commit_index, self.applied_last[1], self.elections.heard_at)
         self.elections.heard_leader(now)
         commit = engine.commit_index
         previous, entries = m.prev_index, m.entries
@@ -397,6 +400,7 @@ class Guard:
         if not self._is_the_leader(peer, m.term):
             return self._drop("two_leaders")
         self.elections.heard_leader(now)
+        self.lag.awaits_snapshot |= not m.round
         adopt: list[Action] = [AdoptTerm(m.term)] if m.term > self.engine.term else []
         return [*adopt, Send(peer, ReadAck(m.term, m.round))]
 

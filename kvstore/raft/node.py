@@ -37,6 +37,7 @@ from kvstore.raft.engine import Engine
 from kvstore.raft.flush import StateFlush
 from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.guard import Guard
+from kvstore.raft.lag import Lag
 from kvstore.raft.log.opening import open_log
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
@@ -286,6 +287,7 @@ class RaftNode:
             receiving_bytes=self._snapshots.receiving_bytes,
             dropped=dict(self._guard.dropped),
             alarms=self._replicas.alarms,
+            behind=self._guard.lag.why_behind(self.committed, self.machine.applied_index, self._env.clock.monotonic()),
         )
 
     def propose(self, payload: bytes, done: Proposed) -> None:
@@ -496,6 +498,7 @@ class RaftNode:
 
     def _on_role_change(self, now: float) -> None:
         self._log.info("leads" if self._was_leader else "follows", term=self._engine.term)
+        self._guard.lag = Lag()
         if not self._was_leader:
             self._elections.postpone(now)
             self._proposals.end("leadership was lost before the answer was known")

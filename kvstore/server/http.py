@@ -2,7 +2,7 @@
 
 - `/livez`: 200 while this process answers. If there is no answer, restart it.
 - `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk, and
-  lag by at most `BEHIND_MAX` entries. Otherwise 503 with the reason: send requests to another node.
+  not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason: send requests to another node.
 - `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
 - `/metrics`: for Prometheus.
 
@@ -33,8 +33,6 @@ from kvstore.system.env import Environment, Listener, Log, Timer
 from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.tls import listen
 
-# A node that lags by this many entries is at most a second behind. With more, its local reads would be old.
-BEHIND_MAX = 10_000
 # Scrapers come back within a minute, or open a new connection.
 KEEP_ALIVE_S = 75.0
 # Enough for a few scrapers, probes and people. Each takes about 50 KiB. With few descriptors, there are fewer.
@@ -119,11 +117,10 @@ class HttpDoor:
         status = self._node.status()
         if status.storage_error:
             return f"it has stopped taking part: {status.storage_error}"
+        if status.behind:
+            return status.behind
         if not status.leader:
             return "it knows no leader; see that a majority of the nodes runs"
-        behind = status.commit_index - status.applied_index
-        if behind > BEHIND_MAX:
-            return f"it is {behind} entries behind"
         return ""
 
     def alarm(self) -> str:

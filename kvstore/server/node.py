@@ -353,6 +353,7 @@ class ServerNode:
             relays=self._relay.is_ready,
             clock_ms=self._env.clock.wall_ms(),
             ancestors=self.options.ancestors,
+            behind=status.behind,
         )
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:

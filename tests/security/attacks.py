@@ -34,6 +34,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "unit/test_tls.py::test_handshakes_that_never_end",
         "unit/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
         "unit/test_transport.py::test_the_number_of_connected_strangers_is_bounded",
+        "unit/test_transport.py::test_silent_connections_make_room_for_a_member",
+        "security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
         "unit/test_raft_parts.py::test_strangers_cannot_fill_the_memory",
     ),
     "used-up-pools": ("unit/test_shares.py",),
@@ -72,6 +74,21 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "open-port": (
         "services/test_service_process.py::test_a_public_address_needs_insecure",
         "services/test_https.py::test_https_everywhere_and_http_only_on_loopback",
+    ),
+    # a node that is not a voter
+    "no-member": (
+        "security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
+        "unit/test_raft_admission.py::test_a_node_that_was_never_admitted_gets_no_connection",
+        "unit/test_raft_admission.py::test_a_handshake_for_one_node_is_worthless_at_another",
+    ),
+    "removed-member": (
+        "unit/test_raft_admission.py::test_a_removed_member_gets_no_connection",
+        "unit/test_raft_admission.py::test_the_open_connections_of_a_member_end_with_its_removal",
+    ),
+    "learner-leads": ("unit/test_raft_admission.py::test_a_learner_cannot_lead",),
+    "last-term": (
+        "unit/test_raft_admission.py::test_no_message_of_a_voter_uses_up_the_terms",
+        "unit/test_raft_admission.py::test_no_snapshot_uses_up_the_terms_or_the_indexes",
     ),
     # a disk or a backup
     "other-users": ("unit/test_private_files.py", "unit/test_certs_command.py::test_nobody_else_can_read_a_key"),

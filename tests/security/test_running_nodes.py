@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from kvstore import codec, model
+from kvstore import codec, model, versions
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.certificates import client_context
-from tests.cluster.harness import GREETING, ClusterProcesses
+from tests.cluster.harness import GREETING, ClusterProcesses, until
 from tests.fakes.pki import Pki
 from tests.patience import PATIENCE_S
 from tests.security.test_doors import peer_frame
@@ -93,6 +93,38 @@ async def test_strangers_learn_nothing(tls_cluster: ClusterProcesses, pki: Pki) 
                 answer = await answer_of(node.peer_address, context, greeting)
                 assert PREFIX not in answer, "the node has greeted the stranger"
         assert (await kv.add(b"count", 0)).value == before.value
+
+
+def greeting_of_n2(cluster: ClusterProcesses, to: str, purpose: Purpose) -> bytes:
+    """Return the handshake of somebody who claims to have replaced n2 a moment ago."""
+    identity = Identity(cluster.cluster_id, "n2", "another", member_at=(1 << 61, 1 << 61))
+    return peer_frame(2, PREFIX + msgspec.msgpack.encode(Hello(identity, to, purpose)))
+
+
+async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: ClusterProcesses, pki: Pki) -> None:
+    async def all_were_heard() -> bool:
+        status = await tls_cluster.status("n1")
+        return status is not None and status.cluster_version == versions.VERSION
+
+    await until(all_were_heard, PATIENCE_S, "the leader has heard all members")
+    async with tls_cluster.client() as kv:
+        await kv.put(b"after", b"the keys")
+    await tls_cluster.converged()
+    for purpose in Purpose:
+        greeting = greeting_of_n2(tls_cluster, "n1", purpose)
+        answer = await answer_of(tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2")), greeting)
+        assert b"member_unknown" in answer
+        assert PREFIX not in answer, "the node has greeted the stranger"
+
+
+async def test_silent_tls_connections_keep_no_node_out(tls_cluster: ClusterProcesses, pki: Pki) -> None:
+    """They finish the TLS handshake, and then say nothing. The node still reads the handshake of the next one."""
+    address, context = tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2"))
+    async with AsyncExitStack() as stack:
+        for _ in range(80):
+            _, writer = await asyncio.open_connection(*address.split(":"), ssl=context)
+            stack.callback(writer.close)
+        assert b"not n9" in await answer_of(address, context, greeting_of_n2(tls_cluster, "n9", Purpose.MESSAGES))
 
 
 async def test_a_flood_of_connections_keeps_nobody_out(tls_cluster: ClusterProcesses) -> None:

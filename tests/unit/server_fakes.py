@@ -122,7 +122,7 @@ class FakeStatus:
     term = 1
     commit_index = applied_index = last_index = durable_index = 7
     peers: tuple[model.PeerStatus, ...] = ()
-    storage_error = ""
+    storage_error = behind = ""
     common_version = versions.VERSION
     receiving_bytes = (0, 0)
 
