@@ -19,6 +19,8 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 6 | more Redis commands; their work counts in the budget; records of Redis keys cannot be forged |
 | 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
 
+Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
+
 To add a version, write its line here, raise `VERSION`, and name the requests that need it in `_SINCE`. A change of a
 decision inside `apply` needs a version, but no line in `_SINCE`: every replica applies an entry by the rules of the
 entry's own version. The words of a refusal are such a decision, because sessions store answers.

@@ -13,7 +13,7 @@ BEHIND_MAX_S = 5.0
 
 
 class Lag:
-    """What one node has heard from its leaders. `awaits_snapshot`: the leader's log lacks what this node needs."""
+    """The lag of one node. `awaits_snapshot`: the leader no longer has the entries that this node needs."""
 
     __slots__ = ("_commit", "_goal", "_goal_since", "awaits_snapshot")
 

@@ -121,9 +121,10 @@ async def test_silent_tls_connections_keep_no_node_out(tls_cluster: ClusterProce
     """They finish the TLS handshake, and then say nothing. The node still reads the handshake of the next one."""
     address, context = tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2"))
     async with AsyncExitStack() as stack:
-        for _ in range(80):
-            _, writer = await asyncio.open_connection(*address.split(":"), ssl=context)
-            stack.callback(writer.close)
+        for _ in range(2):  # many at a time, so that the first have not timed out before the last are there
+            opening = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
+            for _, writer in await asyncio.gather(*opening):
+                stack.callback(writer.close)
         assert b"not n9" in await answer_of(address, context, greeting_of_n2(tls_cluster, "n9", Purpose.MESSAGES))
 
 

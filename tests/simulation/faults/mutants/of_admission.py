@@ -6,9 +6,13 @@ from kvstore.raft import proofs
 from kvstore.raft.roster import Roster
 from kvstore.raft.wire import messages
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
+from tests.simulation.faults.nemesis import FAULTS
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
+# An intruder has to come while there is a learner, or after a node has joined and left again. So these runs do
+# little else.
+_OTHER_FAULTS = tuple(kind for kind in FAULTS if kind not in ("intruder", "join and leave", "hand over"))
 
 
 @mutant("G12a")
@@ -17,7 +21,7 @@ def admissions_are_not_checked(patches: Patches) -> None:
     patches.rewrite(proofs, "is_admitted", ("all(_is_signed(*signed) for signed in reversed(to_check))", "True"))
 
 
-@mutant("G12b")
+@mutant("G12b", without=_OTHER_FAULTS)
 def old_admissions_count(patches: Patches) -> None:
     """A removed member gets in with the admission that it had."""
     patches.rewrite(proofs, "is_admitted", ("if admission.number <= known.number:", "if False:"))
@@ -29,7 +33,7 @@ def name_and_id_are_enough(patches: Patches) -> None:
     patches.rewrite(Roster, "judge", ("if credential is None or (", "if True or ("))
 
 
-@mutant("G12d")
+@mutant("G12d", without=_OTHER_FAULTS)
 def learners_may_lead(patches: Patches) -> None:
     """A node takes appends and requests for votes from a learner."""
     patches.rewrite(Roster, "may_say", ("return isinstance(message, _OF_LEARNERS) or", "return True or"))
