@@ -84,7 +84,8 @@ class StateFlush:
             self._kept_below = 0
         if not self.running and (self.is_wanted or machine.flush_due(self._share)):
             self._share = self._first_share if self.is_wanted else 1.0  # all nodes want it at the same entry
-            self.running, self.is_wanted = True, False
+            self.is_wanted = False
+            self.running = True
             self._env.scheduler.run_in_thread(machine.flush, self._ended)
 
     def _ended(self, index: int, error: BaseException | None) -> None:

@@ -137,10 +137,10 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
         RaftNode,
         "snapshot_offered",
         (
-            "    return None",
+            "    return self._why_not_believed(",
             "    reply = AppendReply(self._engine.term, checkpoint.index + 1, True)\n"
             "    self._outbox.add(peer, reply, self._wal.position)\n"
-            "    return None",
+            "    return self._why_not_believed(",
         ),
     )
 
