@@ -429,10 +429,20 @@ class Machine:
             try:
                 await node.start()
             except Exception as error:
-                self.world.violation("starts again", f"{self.name} raised {error!r} at the birth", error)
-            born()
+                if process.is_alive:  # otherwise `abandon` has closed it, and it tried to clean up without a loop
+                    self.world.violation("starts again", f"{self.name} raised {error!r} at the birth", error)
+            else:
+                born()
 
         process.enter(lambda: self._births.append(process.loop.create_task(start())))
+
+    def abandon(self) -> None:
+        """End the process at the end of the run. Starts that still wait are closed now, not during another run."""
+        if self.process is not None:
+            self.process.is_alive = False
+        for birth in self._births:
+            birth._log_destroy_pending = False  # type: ignore[attr-defined]
+            birth.get_coro().close()
 
     def _born(self, node: ServerNode) -> None:
         self.node = node

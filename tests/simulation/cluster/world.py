@@ -216,8 +216,7 @@ class World:
         """Stop everything that is still running, without messages about the abandoned tasks."""
         self.loop.abandon_threads()
         for machine in (*self.machines.values(), *self.retired):
-            if machine.process is not None:
-                machine.process.is_alive = False
+            machine.abandon()
         for task in asyncio.all_tasks(self.loop):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
         if main.done() and not main.cancelled():

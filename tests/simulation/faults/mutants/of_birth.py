@@ -8,18 +8,22 @@ from kvstore.raft.roster import Roster
 from kvstore.raft.wire.transport import Transport
 from kvstore.server import node
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
+from tests.simulation.faults.nemesis import FAULTS
+
+# Other faults replace founders, and then the founders are never all empty.
+_OTHER_FAULTS = tuple(kind for kind in FAULTS if kind not in ("empty disks", "kill", "delay", "reset"))
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
 
-@mutant("D30a")
+@mutant("D30a", without=_OTHER_FAULTS)
 def cluster_id_without_a_random_half(patches: Patches) -> None:
     """The id of a cluster follows from its settings alone."""
     patches.rewrite(birth, "born_id", (", *sorted(node_ids)", ""), also=(node,))
 
 
-@mutant("D30b")
+@mutant("D30b", without=_OTHER_FAULTS)
 def majority_founds_a_cluster(patches: Patches) -> None:
     """A cluster is born when a majority of its founders is empty."""
 
@@ -33,7 +37,7 @@ def majority_founds_a_cluster(patches: Patches) -> None:
     patches.rewrite(Birth, "met_other", ("= objection\n", "= objection\n        self._decide()\n"))
 
 
-@mutant("D30c")
+@mutant("D30c", without=_OTHER_FAULTS)
 def wiped_founder_takes_the_id(patches: Patches) -> None:
     """A founder that has lost its disk takes the id that the others name."""
     patches.rewrite(Birth, "met_other", ("self._own.node_id in founders and ", ""))
@@ -45,7 +49,7 @@ def late_founder_stays_out(patches: Patches) -> None:
     patches.rewrite(Birth, "met_other", ("founders = identity.founders", "founders = ()"))
 
 
-@mutant("D30e")
+@mutant("D30e", without=_OTHER_FAULTS)
 def other_clusters_are_accepted(patches: Patches) -> None:
     """A node talks with the nodes of another cluster, if they have the names of its members."""
     patches.rewrite(
