@@ -3,8 +3,9 @@
     magic                   b"kvstore backup 2\\n"
     chunk*                  length and CRC32C (4 bytes each, big-endian), then msgpack, compressed with zlib
 
-Each chunk is one of the structs below: first a `Header`, then `Access` if there are access keys, then `Records` in the
-order of keys, then `Leases`, and last an `End`. The end has the counts, the digest of the records, and a SHA-256 of all
+Each chunk is one of the structs below: first a `Header`, then `Access` and `Revoked` if there are access keys and
+revoked certificates, then `Records` in the order of keys,
+then `Leases`, and last an `End`. The end has the counts, the digest of the records, and a SHA-256 of all
 bytes before it. So a file that was cut, or in which a single byte changed, is refused as damaged. Use nothing of a file
 before its end was read.
 
@@ -13,8 +14,8 @@ two agree, the file is of a newer format. If they do not, it is damaged.
 
 The digest is the same that `kvstore verify` computes: a hash over the hashes of pages. A page ends with the record that
 makes it `DIGEST_RECORDS_MAX` records or `DIGEST_BYTES_MAX` bytes. In files of format 1, which can still be read, only
-the number of records ends a page. Only files with access keys are of format 3, so that earlier versions can read all
-others.
+the number of records ends a page. Only files with access keys are of format 3, and only those with revoked
+certificates of format 4, so that earlier versions can read all others.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ T = TypeVar("T")
 
 FORMAT = 2
 WITH_ACCESS = 3
-_NEWEST = WITH_ACCESS
+WITH_REVOKED = 4
+_NEWEST = WITH_REVOKED
 _MAGIC_STEM = b"kvstore backup "
 _MAGIC_BYTES_MAX = 32  # enough for the number of any later format
 _FRAME = struct.Struct(">II")
@@ -92,6 +94,10 @@ class Access(Struct, array_like=True, frozen=True, tag=4):
     keys: tuple[AccessKey, ...]
 
 
+class Revoked(Struct, array_like=True, frozen=True, tag=5):
+    before_s: dict[str, int]
+
+
 class End(Struct, array_like=True, frozen=True, tag=3):
     leases: int
     records: int
@@ -99,7 +105,7 @@ class End(Struct, array_like=True, frozen=True, tag=3):
     sha256: bytes
 
 
-Chunk = Union[Header, Access, Leases, Records, End]
+Chunk = Union[Header, Access, Revoked, Leases, Records, End]
 _header_decoder = msgspec.msgpack.Decoder(_AnyHeader)
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Chunk)
 
@@ -168,12 +174,17 @@ class BackupWriter:
         self._count = 0
         self.size_bytes = 0
 
-    def header(self, header: Header, access_keys: tuple[AccessKey, ...] = ()) -> None:
-        """Write the beginning. With access keys, the format in the header must be `WITH_ACCESS`."""
+    def header(
+        self, header: Header, access_keys: tuple[AccessKey, ...] = (), revoked: dict[str, int] | None = None
+    ) -> None:
+        """Write the beginning. The format in the header must be at least `WITH_ACCESS` if there are access keys, and
+        `WITH_REVOKED` if there are revoked certificates."""
         self._write(_MAGIC_STEM + b"%d\n" % header.format)
         self._chunk(header)
         for at in range(0, len(access_keys), _ACCESS_KEYS_PER_CHUNK):
             self._chunk(Access(access_keys[at : at + _ACCESS_KEYS_PER_CHUNK]))
+        if revoked:
+            self._chunk(Revoked(revoked))
 
     def leases(self, leases: tuple[SavedLease, ...]) -> None:
         """Write all leases. Call it once, after the last record."""
@@ -239,7 +250,9 @@ def read_backup(file: BinaryIO) -> Iterator[Chunk]:
             if chunk.format != format:
                 raise _damaged(offset, f"its first line says format {format}, and its header {chunk.format}")
             expected = (Access, Records, Leases, End) if format >= WITH_ACCESS else (Records, Leases, End)
-        elif isinstance(chunk, Access):
+            if format >= WITH_REVOKED:
+                expected += (Revoked,)
+        elif isinstance(chunk, (Access, Revoked)):
             pass
         elif isinstance(chunk, Leases):
             expected = (Leases, End)

@@ -317,7 +317,7 @@ class EmbeddedChannel:
 
     # --- `ClientConnection` -------------------------------------------------------------------------------------------
 
-    certified_name = ""
+    certificate = None
 
     @property
     def congested(self) -> bool:

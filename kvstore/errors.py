@@ -83,6 +83,9 @@ REFUSED_CODES = frozenset(
         "certificate_expired",
         "certificate_not_valid_yet",
         "certificate_mismatch",  # it has another name
+        "certificate_revoked",
+        "certificate_wrong_purpose",  # it is for a node, a client or a server, and another one is needed
+        "too_many_revocations",
         "certificate_refused",  # the other side does not accept it, and does not say exactly why
         "unauthenticated",  # the client shows no access key, or one that is unknown or removed, or a wrong secret
         "access_denied",  # the access key lacks a right, which the message names

@@ -34,6 +34,7 @@ from kvstore.model import (
 # A node's name, and the id of its log. Both go into file names and log lines.
 _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _SHA256_BYTES = 32
+_YEAR_10000_S = 253_402_300_800  # no certificate can name a later time
 _VALUE = Target.VALUE
 # The name of the only node of a store that runs inside a program.
 EMBEDDED_NODE = "embedded"
@@ -65,6 +66,8 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         _check_commands(request)  # type: ignore[arg-type]
     elif isinstance(request, (SetAccess, model.AddSecret)):
         _check_access(request)
+    elif isinstance(request, model.RevokeCertificates):
+        _check_revocation(request)
 
 
 def check_read(request: model.Read, size_bytes: int) -> None:
@@ -98,7 +101,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         if request.page and not request.export:
             raise Refused("an export begins with its page 0", code="invalid_request")
         return
-    if isinstance(request, model.ListAccess):
+    if isinstance(request, (model.ListAccess, model.ListRevoked)):
         return
     check_mutation(request, size_bytes)
     if isinstance(request, Txn) and not is_read_only(request):
@@ -176,6 +179,13 @@ def _check_access(request: SetAccess | model.AddSecret) -> None:
             )
     if len(request.secret) not in lengths:
         raise Refused(f"the hash of a secret has {_SHA256_BYTES} bytes, and {model.ANYBODY!r} has no secret")
+
+
+def _check_revocation(request: model.RevokeCertificates) -> None:
+    if not request.name.isprintable() or not 0 < len(request.name.encode()) <= model.REVOKED_NAME_BYTES_MAX:
+        raise Refused(f"the name in a certificate is printable, and has 1 to {model.REVOKED_NAME_BYTES_MAX} bytes")
+    if not 0 <= request.before_s < _YEAR_10000_S:
+        raise Refused(f"{request.before_s} is not a time in seconds since 1970")
 
 
 def _check_commands(request: RunCommands) -> None:

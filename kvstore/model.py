@@ -61,6 +61,9 @@ EXPORT_RECORDS_MAX = 4_000
 ACCESS_KEYS_MAX = 1_000
 ACCESS_PREFIXES_MAX = 64
 ACCESS_PREFIX_BYTES_MAX = 256
+# Names whose certificates are revoked. All of them fit into one result. X.509 allows 64 characters in a common name.
+REVOKED_NAMES_MAX = 10_000
+REVOKED_NAME_BYTES_MAX = 64
 # Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
 BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all answers must fit into a frame
@@ -363,6 +366,18 @@ class ListAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     after: str = ""
 
 
+class RevokeCertificates(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=48):
+    """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970. Those that are
+    revoked already stay so. With 0, none of this name is revoked any more."""
+
+    name: str
+    before_s: int
+
+
+class ListRevoked(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=49):
+    """Read which certificates are revoked."""
+
+
 class Digest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=27):
     """Read a hash over the first page of the records of `[start, end)` at a revision.
 
@@ -426,7 +441,7 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     blocks: tuple[Block, ...]
 
 
-Read = Union[Range, Txn, DescribeLease, ListLeases, Digest, Export, ListAccess, RunCommands]
+Read = Union[Range, Txn, DescribeLease, ListLeases, Digest, Export, ListAccess, ListRevoked, RunCommands]
 """A request that changes nothing. A `Txn` is one only if all its operations are ranges, and `RunCommands` only if none
 of the commands writes."""
 
@@ -446,6 +461,7 @@ Mutation = Union[
     RemoveAccess,
     AddSecret,
     EndSecret,
+    RevokeCertificates,
     RunCommands,
 ]
 """A request that may stand in a log entry. A `Range` is there if its transaction also writes, or if a client asks for a
@@ -580,6 +596,12 @@ class AccessList(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     more: bool = False
 
 
+class RevokedList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=49):
+    """The answer to ListRevoked: for each name, the time before which its certificates are revoked."""
+
+    before_s: dict[str, int]
+
+
 class CommandsResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
     """The answer to RunCommands: for each block, the replies of its commands, one after the other. If a block
     did not run, its answer is one of those in `kvstore/redis/answers.py`."""
@@ -608,6 +630,7 @@ Result = Union[
     DigestResult,
     ExportPage,
     AccessList,
+    RevokedList,
     CommandsResult,
     ErrorResult,
 ]

@@ -18,6 +18,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 5 | Redis commands |
 | 6 | more Redis commands; their work counts in the budget; records of Redis keys cannot be forged |
 | 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
+| | certificates can be revoked |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -42,6 +43,7 @@ _WITH_COMMANDS = 5
 WITH_REDIS_GUARDS = 6
 WITH_SHARES = 7
 WITH_WORK = 7
+WITH_REVOCATION = 7
 _SINCE: dict[type, int] = {
     model.GrantLease: _WITH_LEASES,
     model.KeepLease: _WITH_LEASES,
@@ -52,6 +54,7 @@ _SINCE: dict[type, int] = {
     model.RemoveAccess: WITH_ACCESS,
     model.AddSecret: WITH_ACCESS,
     model.EndSecret: WITH_ACCESS,
+    model.RevokeCertificates: WITH_REVOCATION,
 }
 _COMMANDS_SINCE = dict.fromkeys(
     b"BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS GETBIT SETBIT LCS PFADD PFCOUNT PFMERGE GEOADD GEODIST GEOHASH GEOPOS "

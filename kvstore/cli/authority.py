@@ -1,8 +1,8 @@
 """Makes certificates: a private certificate authority (CA), and what it signs. Nothing here touches a file.
 
 A node's certificate has the node's name and addresses as alternative names, and works for both ends of a connection. A
-client's certificate has only the client's name, and only works for the end that connects. So a client cannot pretend to
-be a node.
+client's certificate has only the client's name, and only works for the end that connects. A server's certificate only
+works for the end that is dialled. `system/x509.py` says what each may do.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
+from kvstore.system.x509 import BACKDATED_S, OWN_CA
+
 # A new CA means new files on every machine, so it lasts. A certificate that was stolen should not.
 CA_DAYS = 10 * 365
 DAYS = 365
-# Certificates also work on a machine whose clock is behind by up to a day.
-_CLOCK_BEHIND = timedelta(days=1)
 # Every node's certificate has these as well: for tunnels, published ports, and load balancers, whose addresses no
 # certificate can know. A client behind one passes `server_name=kvstore`.
 COMMON_NAMES = ("kvstore", "localhost", "127.0.0.1", "::1")
@@ -42,7 +42,7 @@ def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetim
     own = _private_key(key) if key is not None else ec.generate_private_key(ec.SECP256R1())
     key_id = x509.SubjectKeyIdentifier.from_public_key(own.public_key())
     # The name has a part of the key's hash, so two authorities never have the same name.
-    name = _name(f"kvstore CA {key_id.digest.hex()[:8]}")
+    name = _name(f"{OWN_CA}{key_id.digest.hex()[:8]}")
     builder = (
         _builder(name, name, own.public_key(), days, now)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -58,16 +58,18 @@ def issue(
     addresses: Sequence[str] | None,
     days: int = DAYS,
     *,
+    is_server: bool = False,
     now: datetime | None = None,
 ) -> Issued:
-    """Return a certificate for a node with these host names and IP addresses, or for a client if they are None.
+    """Return a certificate for a node with these host names and IP addresses, or for a client if they are None. With
+    `is_server`, it is for a server that is not a node.
 
     Raises ValueError if the CA cannot be read.
     """
     ca = x509.load_pem_x509_certificate(authority.certificate)
     ca_key = _private_key(authority.key)
     own = ec.generate_private_key(ec.SECP256R1())
-    usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    usages = [] if is_server else [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
         _builder(_name(name), ca.subject, own.public_key(), days, now)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -76,7 +78,7 @@ def issue(
     )
     if addresses is not None:
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        names = dict.fromkeys((name, *addresses, *COMMON_NAMES))
+        names = dict.fromkeys((name, *addresses, *(() if is_server else COMMON_NAMES)))
         builder = builder.add_extension(x509.SubjectAlternativeName(_alternatives(name, names)), critical=False)
     return _signed(builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False), own, ca_key)
 
@@ -114,7 +116,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCK_BEHIND)
+        .not_valid_before(now - timedelta(seconds=BACKDATED_S))
         .not_valid_after(now + timedelta(days=days))
     )
 

@@ -211,7 +211,8 @@ def restore(
     if restored.access_keys:
         say(
             f"the access keys of the backup are valid in the new cluster: {', '.join(restored.access_keys)}. If you "
-            "have removed one since, remove it again: `kvstore access remove`",
+            "have removed one since, remove it again: `kvstore access remove`. The same holds for "
+            "`kvstore certs revoke`",
             err=True,
         )
     document = {

@@ -65,18 +65,11 @@ async def _ask(endpoints: str, timeout_s: float, options: ServerOptions) -> Node
 
 
 def _connect(endpoints: str, timeout_s: float, options: ServerOptions, cluster_id: str = "") -> Client:
-    """Return a client that shows the certificate of the node, unless the endpoints name another one."""
-    files = options.certificates
-    if files is None or parse_cluster(endpoints).ca:
-        return kvstore.connect(endpoints, timeout_s=timeout_s, cluster_id=cluster_id)
-    return kvstore.connect(
-        endpoints,
-        timeout_s=timeout_s,
-        cluster_id=cluster_id,
-        ca=files.ca,
-        certificate=files.certificate,
-        key=files.key,
-    )
+    """Return a client that trusts the CA of the node, unless the endpoints name another one.
+
+    The endpoints must prove an admin. The certificate of the node does not: otherwise a removed one could come back."""
+    ca = "" if options.certificates is None or parse_cluster(endpoints).ca else options.certificates.ca
+    return kvstore.connect(endpoints, timeout_s=timeout_s, cluster_id=cluster_id, ca=ca)
 
 
 def _check(options: ServerOptions, status: NodeStatus) -> None:

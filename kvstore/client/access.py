@@ -1,4 +1,4 @@
-"""The calls that manage access keys. `Client` has them."""
+"""The calls that manage access keys and revoke certificates. `Client` has them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from kvstore.model import (
     DoneResult,
     EndSecret,
     ListAccess,
+    ListRevoked,
     RemoveAccess,
+    RevokeCertificates,
+    RevokedList,
     SetAccess,
 )
 from kvstore.secret import check_secret, hash_of
@@ -139,6 +142,24 @@ class AccessCalls(Requests):
             found += page.keys
             more = page.more
         return tuple(found)
+
+    async def certificates_revoke(self, name: str, before_s: int, *, timeout: float | None = None) -> None:
+        """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970.
+
+            await kv.certificates_revoke("laptop", math.ceil(time.time()))
+
+        Every node refuses them as soon as it has applied this, and ends their connections. Later certificates with the
+        same name are valid. With `before_s=0`, none of this name is revoked any more.
+
+        Unlike `kvstore certs revoke`, this does not ask whether you or a member still use such a certificate. Raises
+        `Refused` with the code `too_many_revocations`.
+        """
+        expect(await self._write(RevokeCertificates(name, before_s), timeout), DoneResult)
+
+    async def certificates_revoked(self, *, timeout: float | None = None) -> dict[str, int]:
+        """Return for each name the time before which its certificates are revoked, in seconds since 1970."""
+        result = await self._read(ListRevoked(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+        return expect(result, RevokedList).before_s
 
 
 def _prefixes(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:

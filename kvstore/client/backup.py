@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.backup import FORMAT, WITH_ACCESS, BackupWriter, Header, SavedLease
+from kvstore.backup import FORMAT, WITH_ACCESS, WITH_REVOKED, BackupWriter, Header, SavedLease
 from kvstore.errors import Refused, Unavailable
 from kvstore.installed import version
 from kvstore.model import (
@@ -143,6 +143,7 @@ class Source(Protocol):
 
     async def status(self) -> NodeStatus: ...
     async def access_list(self) -> tuple[AccessKey, ...]: ...
+    async def certificates_revoked(self) -> dict[str, int]: ...
     async def export(self, export: int = 0, page: int = 0, *, address: str) -> ExportPage: ...
     async def range(self, *, prefix: bytes, count_only: bool) -> RangeResult: ...
     def scan(self, *, prefix: bytes, revision: int) -> AsyncIterator[Record]: ...
@@ -170,6 +171,8 @@ async def back_up(
     """
     status = await client.status()
     access_keys = await _access_keys(client)
+    revoked = await _revoked(client)
+    format = WITH_REVOKED if revoked else WITH_ACCESS if access_keys else FORMAT
     # Followers first, because the leader has the most to do. An empty address means any node that the client can reach.
     alive = {peer.name for peer in status.peers if peer.connected} | {status.name}
     followers = [m.client_address for m in status.members if m.client_address and m.name in alive - {status.leader}]
@@ -187,10 +190,8 @@ async def back_up(
                 raise
             continue
         try:
-            header = Header(
-                WITH_ACCESS if access_keys else FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors
-            )
-            return await _write(client, file, header, access_keys, pages, progress, in_thread)
+            header = Header(format, status.cluster_id, 0, made_ms, version, status.ancestors)
+            return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread)
         except (Refused, Unavailable) as error:
             if attempt == _ATTEMPTS_MAX or start is None or error.code == "revision_compacted":
                 raise
@@ -206,6 +207,15 @@ async def _access_keys(client: Source) -> tuple[AccessKey, ...]:
         if error.code != "invalid_request":
             raise
         return ()  # an older node, which does not know access keys
+
+
+async def _revoked(client: Source) -> dict[str, int]:
+    try:
+        return await client.certificates_revoked()
+    except Refused as error:
+        if error.code != "invalid_request":
+            raise
+        return {}  # an older node. As long as one is a member, nothing can be revoked
 
 
 async def _exported(client: Source, page: ExportPage, address: str) -> AsyncGenerator[ExportPage, None]:
@@ -247,6 +257,7 @@ async def _write(
     file: BinaryIO,
     header: Header,
     access_keys: tuple[AccessKey, ...],
+    revoked: dict[str, int],
     pages: AsyncGenerator[ExportPage, None],
     progress: Progress,
     in_thread: InThread,
@@ -269,7 +280,7 @@ async def _write(
             async for page in pages:
                 if listing is None:
                     revision = page.revision
-                    writer.header(replace(header, revision=revision), access_keys)
+                    writer.header(replace(header, revision=revision), access_keys, revoked)
                     # Leases are read as they are now, not as of that revision. If one was granted since, it has no
                     # records in this backup.
                     listing = asyncio.ensure_future(_leases(client))

@@ -80,6 +80,8 @@ HOPELESS_CODES = frozenset(
         "certificate_not_valid_yet",
         "certificate_mismatch",
         "certificate_refused",
+        "certificate_revoked",
+        "certificate_wrong_purpose",
     }
 )
 
@@ -621,8 +623,9 @@ class Pool:
 
     def _refuse_if_hopeless(self) -> None:
         refusals = [link.refusal for link in self._links.values() if link.state is LinkState.IDLE]
-        # A node asks the leader before it refuses an access key. So the others would say the same.
-        error = next((refusal for refusal in refusals if refusal and refusal.code == "unauthenticated"), None)
+        # A node asks the leader before it refuses an access key, and revocations are replicated. So the others would
+        # say the same.
+        error = next((one for one in refusals if one and one.code in ("unauthenticated", "certificate_revoked")), None)
         if error is not None and self._any_ready() is not None:
             error = None
         if error is None and len(refusals) == len(self._links) and all(refusals):

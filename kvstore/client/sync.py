@@ -399,6 +399,8 @@ class SyncClient:
     access_rotate = _blocking(Client.access_rotate)
     access_end_secret = _blocking(Client.access_end_secret)
     access_list = _blocking(Client.access_list)
+    certificates_revoke = _blocking(Client.certificates_revoke)
+    certificates_revoked = _blocking(Client.certificates_revoked)
     _wait_for_others = _blocking(Client.wait_for_others)
 
     def transaction(self, *, timeout: float | None = None) -> SyncTransaction:

@@ -9,9 +9,11 @@ from collections.abc import Callable
 
 from kvstore.client.url import Cluster
 from kvstore.errors import KvError
-from kvstore.system.certificates import CertificateFiles, Kept, certificate_files, client_context
+from kvstore.system.certificates import CertificateFiles, Kept, certificate_files, client_context, read_authorities
 from kvstore.system.dialling import Dialler
-from kvstore.system.tls import TlsStream
+from kvstore.system.tls import Check, TlsStream
+from kvstore.system.trust import Trust
+from kvstore.system.x509 import Authorities
 
 _log = logging.getLogger("kvstore")
 
@@ -27,7 +29,9 @@ class ClientTls:
         self._files = files
         self._server_name = server_name
         paths = tuple(filter(None, (files.ca, files.certificate, files.key)))
-        self._context: Kept[ssl.SSLContext] = Kept(paths, lambda: client_context(files), _not_renewed)
+        self._kept: Kept[tuple[ssl.SSLContext, Authorities]] = Kept(
+            paths, lambda: (client_context(files), read_authorities(files.ca)), _not_renewed
+        )
 
     async def connect(
         self, dialler: Dialler, factory: Callable[[], asyncio.Protocol], host: str, port: int, timeout_s: float
@@ -45,7 +49,8 @@ class ClientTls:
 
         def encrypted() -> TlsStream:
             nonlocal stream
-            stream = TlsStream(self._context.get(), self._files, factory, ended, loop.call_later, host=name)
+            context, check = self._kept.get()[0], Check(Trust(lambda: self._kept.get()[1]), "node")
+            stream = TlsStream(context, self._files, factory, ended, loop.call_later, host=name, check=check)
             return stream
 
         await dialler.connect(encrypted, host, port, timeout_s)

@@ -52,9 +52,8 @@ class Admission:
             elif self._prove(hello, connection):
                 done(None)
             else:
-                self._env.scheduler.call_later(
-                    REFUSED_AFTER_S, done, self._why_refused(hello, connection.certified_name)
-                )
+                why = self._why_refused(hello, connection.certificate.name if connection.certificate else "")
+                self._env.scheduler.call_later(REFUSED_AFTER_S, done, why)
 
         self._raft.read_index(caught_up)
 
@@ -66,8 +65,8 @@ class Admission:
             if proved is None:
                 return False
             actor = proved
-        elif connection.certified_name in access.by_name:
-            actor = access.by_name[connection.certified_name].number
+        elif connection.certificate is not None and connection.certificate.name in access.by_name:
+            actor = access.by_name[connection.certificate.name].number
         if access.rights(actor) is None:
             return False
         connection.actor = actor

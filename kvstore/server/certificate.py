@@ -48,14 +48,17 @@ class NodeCertificate:
 
     @property
     def left_s(self) -> float:
-        """The seconds until the certificate, or its CA, expires. Negative afterwards."""
+        """The seconds until the certificate, or a CA above it, expires. Negative afterwards."""
         return self.tls.contexts.get().valid_until_s - self._env.clock.wall_ms() / 1000
 
     def _look(self) -> None:
-        self._daily.start(_DAY_S, self._look)
         left_s = self.left_s
+        self._daily.start(left_s + 1 if 0 < left_s < _DAY_S else _DAY_S, self._look)
         early_s = self.tls.contexts.get().valid_from_s - self._env.clock.wall_ms() / 1000
-        renew = "make a new one with `kvstore certs node`, and put it in the same place; a restart is not needed"
+        renew = (
+            "`kvstore certs show` says whether the certificate or a CA above it ends first. Make a new one, and put it "
+            "in the same place; a restart is not needed"
+        )
         if early_s > 0:
             self._log.error(
                 "certificate_not_valid_yet",

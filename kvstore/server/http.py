@@ -1,8 +1,8 @@
 """The http door of a node: health and metrics.
 
 - `/livez`: 200 while this process answers. If there is no answer, restart it.
-- `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk, and
-  not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason: send requests to another node.
+- `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
+  no expired certificate, and not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason.
 - `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
 - `/metrics`: for Prometheus.
 
@@ -114,6 +114,9 @@ class HttpDoor:
         """Return why requests should go to another node. Empty if this one can serve them."""
         if why := self._node.why_not_serving():
             return why
+        left_s = self._node.certificate_left_s()
+        if left_s is not None and left_s <= 0:
+            return "its certificate, or a CA above it, has expired; `kvstore certs show` says which"
         status = self._node.status()
         if status.storage_error:
             return f"it has stopped taking part: {status.storage_error}"

@@ -105,7 +105,9 @@ class NodeCollector:
         left_s = node.certificate_left_s()
         if left_s is not None:
             yield _gauge(
-                "kvstore_certificate_expiry_seconds", "The time until this node's certificate expires.", left_s
+                "kvstore_certificate_expiry_seconds",
+                "The time until this node's certificate, or a CA above it, expires.",
+                left_s,
             )
         stats = node.door_stats()
         if stats is not None:

@@ -39,11 +39,11 @@ from kvstore.server.ports import ClientConnection, Reply
 from kvstore.server.throttle import HOLD_S, Throttle, is_sign_of_life
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY
-from kvstore.system.certificates import client_name
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log, Timer
 from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.tls import listen
+from kvstore.system.x509 import Certificate
 
 # An idle connection takes about 50 KiB. There are fewer if the process may open fewer files (`descriptors.py`).
 CONNECTIONS_MAX = 10_000
@@ -144,7 +144,14 @@ class NativeDoor:
     async def start(self, address: str) -> None:
         """Raises OSError if the address cannot be used."""
         self._listener = await listen(
-            self._env, address, self._accept, self.closed_for_junk, _NEEDS_TLS, self._room_for_handshakes
+            self._env,
+            address,
+            self._accept,
+            self.closed_for_junk,
+            _NEEDS_TLS,
+            self._room_for_handshakes,
+            "client",
+            lambda error: codec.encode_frame(codec.Failure(0, error.code, error.message)),
         )
         self._sweeping.start(_SWEEP_S, self._sweep)
 
@@ -324,7 +331,7 @@ class _Connection(asyncio.Protocol):
         "_unread_bytes",
         "actor",
         "caller",
-        "certified_name",
+        "certificate",
         "is_plain",
     )
 
@@ -337,7 +344,7 @@ class _Connection(asyncio.Protocol):
         self._closing = False
         self._reading = True
         self._peer = ""
-        self.certified_name = ""
+        self.certificate: Certificate | None = None
         self.is_plain = False
         self._in_flight = 0
         self._in_flight_bytes = 0
@@ -362,7 +369,7 @@ class _Connection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=CONGESTED_BYTES)
         address = transport.get_extra_info("peername")
         self._peer = f"{address[0]}:{address[1]}" if address else ""
-        self.certified_name = client_name(transport.get_extra_info("peercert"))
+        self.certificate = transport.get_extra_info("certificate")
         self.is_plain = transport.get_extra_info("sslcontext") is None
         refused = self._door.opened(self)
         if refused is not None:

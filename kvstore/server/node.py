@@ -201,6 +201,7 @@ class ServerNode:
         try:
             self._assemble()
             self._access = self.machine.access
+            self._refuse_revoked()
             await self._open_doors()
             if joins:
                 self._directory.claim(meta)
@@ -454,7 +455,7 @@ class ServerNode:
                 reply(welcome)
 
         needs_proof = tls is not None and not tls.accepts_plain and isinstance(hello, codec.Hello)
-        if needs_proof and connection is not None and not connection.certified_name:
+        if needs_proof and connection is not None and not (connection.certificate and connection.certificate.name):
             message = (
                 "this node only serves clients that show a certificate or an access key: `kvstore certs client NAME` "
                 "makes a certificate. Pass it as in kvstore://host:port?ca=ca.pem&certificate=NAME.pem"
@@ -545,7 +546,7 @@ class ServerNode:
         return self.machine.describe(False)
 
     def certificate_left_s(self) -> float | None:
-        """The seconds until the node's certificate expires. None if it has none."""
+        """The seconds until the node's certificate, or a CA above it, expires. None if it has none."""
         return None if self._certificate is None else self._certificate.left_s
 
     def door_stats(self) -> NativeStats | None:
@@ -575,12 +576,18 @@ class ServerNode:
     def _access_changed(self, access: Access) -> None:
         """End the connections and watches of clients that have lost their access."""
         changed, self._access = access.changed_since(self._access), access
+        self._refuse_revoked()
         if not changed:
             return  # this node has a new state, with the same keys
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
         if self.door is not None:
             self.door.dismiss(lambda actor: access.rights(actor) is not None, ended())
         self._watches.access_changed()
+
+    def _refuse_revoked(self) -> None:
+        """Refuse the revoked certificates at all ports, and end their connections."""
+        if self._env.tls is not None:
+            self._env.tls.trust.set_revoked(self._access.revoked)
 
     def _failed(self, error: KvError) -> None:
         """Tell the process that consensus has stopped (`on_fatal`). Local reads are still served.

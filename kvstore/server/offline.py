@@ -153,6 +153,8 @@ def _fill(
             assert header is not None, "a backup begins with its header"
             if isinstance(chunk, backup.Access):
                 access_keys += chunk.keys
+            elif isinstance(chunk, backup.Revoked):
+                filling.revoked(chunk.before_s)
             elif isinstance(chunk, backup.Records):
                 filling.records(chunk.records)
                 records += len(chunk.records)

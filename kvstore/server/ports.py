@@ -7,6 +7,7 @@ from typing import Protocol
 
 from kvstore import codec
 from kvstore.shares import Caller, Usage
+from kvstore.system.x509 import Certificate
 
 Reply = Callable[[codec.ServerFrame], None]
 """Takes the only answer to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
@@ -30,8 +31,8 @@ class ClientConnection(Protocol):
     """The number of the client's access key (`state/access.py`), or 0 if it has not proved one."""
 
     @property
-    def certified_name(self) -> str:
-        """The name in the client's certificate, which a CA of this node has signed. Empty if the client showed none."""
+    def certificate(self) -> Certificate | None:
+        """The client's certificate, which this node believes. None if the client showed none."""
 
     @property
     def congested(self) -> bool:

@@ -15,6 +15,7 @@ Rules
 - The other node judges a request by the rights of the client who sent it. It believes this node about who that is if
   this node is a member, and if its certificate proves that. Without TLS, the request must have the hash of the client's
   secret instead. So nobody gets around the access keys at the port for nodes.
+- A request also names the certificate of its client. This node may lag, and not know yet that it was revoked.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY, NODE, Access
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.trust import is_revoked
+from kvstore.system.x509 import Certificate
 
 # Sixteen clients that send as fast as they can. The bytes fit into the queue of the stream.
 UNANSWERED_MAX = 16_384
@@ -56,12 +59,14 @@ _Handle = Callable[[codec.ClientFrame, Reply, ClientConnection | None], None]
 
 class _Request(Struct, array_like=True, frozen=True, gc=False):
     """A frame of a client. `number` is its place in the stream. `secret` is the hash of the secret with the number
-    `actor`, or empty. Add new fields at the end."""
+    `actor`, or empty. `certified_name` and `made_s` are from the client's certificate. Add new fields at the end."""
 
     number: int
     actor: int
     secret: bytes
     frame: codec.RelayableFrame
+    certified_name: str = ""
+    made_s: int = 0
 
 
 class _Response(Struct, array_like=True, frozen=True, gc=False):
@@ -147,7 +152,8 @@ class Relay:
                 raft.transport.open_stream(peer, Purpose.RELAY, upstream)
             if not self._looking.runs:
                 self._looking.start(LOOK_S, self._look)
-            upstream.ask(frame, actor, self._access().hash_of(actor), reply, is_for_leader=not relayed.to)
+            certificate = None if connection is None else connection.certificate
+            upstream.ask(frame, actor, self._access().hash_of(actor), certificate, reply, is_for_leader=not relayed.to)
 
     def ended(self, upstream: _Upstream, was_open: bool) -> None:
         """A stream is gone, or is not used any more."""
@@ -170,7 +176,12 @@ class Relay:
 
     def answer(self, request: _Request, stream: Connection, reply: Reply) -> None:
         """Answer a request that another node has passed on."""
-        if self._believes(request, stream):
+        revoked = self._access().revoked
+        if revoked and is_revoked((request.certified_name,), request.made_s, revoked):
+            # Not a refusal: an earlier attempt may have taken effect. The client's own node will soon refuse it.
+            why = f"the certificate of {request.certified_name!r} was revoked"
+            reply(self.failure(request.frame.id, Unavailable(why)))
+        elif self._believes(request, stream):
             self._handle(request.frame, reply, _Client(self, request.actor))
         else:
             why = f"{self._name} cannot verify yet for whom {stream.peer} passes this request on; try again"
@@ -197,7 +208,7 @@ def _weight_bytes(frame: codec.RelayableFrame) -> int:
 class _Client:
     """A client of another node, as a `ClientConnection`. It has no watches, and its answers wait in the stream."""
 
-    certified_name = ""
+    certificate = None
     congested = False
 
     def __init__(self, relay: Relay, actor: int) -> None:
@@ -267,14 +278,24 @@ class _Upstream(_End):
         self._looks = 0  # since the stream was last of use
         self._has_ended = False
 
-    def ask(self, frame: codec.RelayableFrame, actor: int, secret: bytes, reply: Reply, *, is_for_leader: bool) -> None:
+    def ask(
+        self,
+        frame: codec.RelayableFrame,
+        actor: int,
+        secret: bytes,
+        certificate: Certificate | None,
+        reply: Reply,
+        *,
+        is_for_leader: bool,
+    ) -> None:
         if len(self.unanswered) >= UNANSWERED_MAX or self._unanswered_bytes >= UNANSWERED_BYTES_MAX:
             message = f"{len(self.unanswered)} requests wait for answers of {self.peer} already; try again in a moment"
             reply(self._relay.failure(frame.id, Unavailable(message, code="overloaded")))
             return
         self._looks = 0
         self._last_number = number = self._last_number + 1
-        size_bytes = self._send(_Request(number, actor, secret, frame))
+        name, made_s = ("", 0) if certificate is None else (certificate.name, certificate.made_s)
+        size_bytes = self._send(_Request(number, actor, secret, frame, name, made_s))
         self._unanswered_bytes += size_bytes
         self.unanswered[number] = _Unanswered(frame.id, reply, size_bytes, is_for_leader)
 

@@ -14,12 +14,15 @@ Each request of a log entry carries a number, its **actor**:
 Numbers are never used again. So a request that was sent with a secret is refused as soon as an earlier entry has ended
 this secret, even if the leader that accepted it did not know that yet.
 
+`Access` also has the revoked certificates. The ports of a node refuse them (`system/trust.py`).
+
 `Access` never changes. A request on access keys makes a new one, which counts for the next request of the same entry.
 """
 
 from __future__ import annotations
 
 import hmac
+from copy import copy
 
 from msgspec.structs import replace
 
@@ -29,23 +32,25 @@ from kvstore.model import ANYBODY, AccessKey, AccessList, AccessSecret, AddSecre
 from kvstore.secret import hash_of
 from kvstore.shares import ADMINS
 from kvstore.state import layout
-from kvstore.state.layout import ACCESS, FORMAT, M_ACCESS, AccessRecord, check_format, family_end
+from kvstore.state.layout import ACCESS, FORMAT, M_ACCESS, REVOKED, AccessRecord, check_format, family_end
 from kvstore.state.rights import EVERYTHING, Rights
 from kvstore.state.storage import Batch, Storage
 
 NOBODY, NODE = 0, 1
 
-AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret
+AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeCertificates
 
 
 class Access:
-    """All access keys after some request. `last_number` is the highest number that was ever given."""
+    """All access keys after some request. `last_number` is the highest number that was ever given. `revoked` has
+    for some names the time before which their certificates are revoked, in seconds since 1970."""
 
-    __slots__ = ("_hashes", "_rights", "_without", "by_name", "last_number")
+    __slots__ = ("_hashes", "_rights", "_without", "by_name", "last_number", "revoked")
 
-    def __init__(self, by_name: dict[str, AccessKey], last_number: int) -> None:
+    def __init__(self, by_name: dict[str, AccessKey], last_number: int, revoked: dict[str, int] | None = None) -> None:
         self.by_name = by_name
         self.last_number = last_number
+        self.revoked = revoked or {}
         self._without = None if by_name else EVERYTHING
         self._rights: dict[int, Rights] = {}
         if by_name:
@@ -65,7 +70,8 @@ class Access:
             record = layout.decode_access_record(encoded)
             check_format(record.format)
             by_name[record.key.name] = record.key
-        return cls(by_name, int(storage.get(M_ACCESS) or NODE))
+        revoked = {key[1:].decode(): int(before) for key, before in storage.scan(REVOKED, family_end(REVOKED))}
+        return cls(by_name, int(storage.get(M_ACCESS) or NODE), revoked)
 
     # --- who may ----------------------------------------------------------------------------------------------------
 
@@ -125,6 +131,8 @@ class Access:
 
     def after(self, request: AccessRequest, log_time_ms: int) -> Access:
         """Return the access keys as the request leaves them. Raises `Refused`."""
+        if isinstance(request, model.RevokeCertificates):
+            return self._after_revoking(request)
         by_name, last = dict(self.by_name), self.last_number
         key = by_name.get(request.name)
         if isinstance(request, SetAccess) and request.is_new:
@@ -167,7 +175,21 @@ class Access:
                 "there would be no admin key, and then nobody could change access any more: create one first",
                 code="admin_key_needed",
             )
-        return Access(by_name, last)
+        return Access(by_name, last, self.revoked)
+
+    def _after_revoking(self, request: model.RevokeCertificates) -> Access:
+        after = copy(self)
+        revoked = after.revoked = dict(self.revoked)
+        before_s = revoked.pop(request.name, 0)
+        if request.before_s:
+            revoked[request.name] = max(before_s, request.before_s)
+        if len(revoked) > model.REVOKED_NAMES_MAX:
+            raise Refused(
+                f"the certificates of {len(self.revoked)} names are revoked; `kvstore certs revoke NAME --undo` "
+                "forgets a name whose certificates have all expired",
+                code="too_many_revocations",
+            )
+        return after
 
     def changed_since(self, before: Access) -> list[str]:
         """Return the names of the keys that were created, changed or removed since `before`, in order."""
@@ -182,6 +204,11 @@ class Access:
                 batch.delete(ACCESS + name.encode())
             else:
                 batch.put(ACCESS + name.encode(), layout.encode(AccessRecord(FORMAT, key)))
+        if self.revoked is not before.revoked:
+            for name in sorted(before.revoked.keys() - self.revoked.keys()):
+                batch.delete(REVOKED + name.encode())
+            for name, before_s in sorted(self.revoked.items() - before.revoked.items()):
+                batch.put(REVOKED + name.encode(), b"%d" % before_s)
         batch.put(M_ACCESS, b"%d" % self.last_number)
 
     def observable(self) -> list[AccessKey]:

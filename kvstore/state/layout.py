@@ -10,6 +10,7 @@
 | `l` + lease | its time to live and its deadline, in log time |
 | `a` + lease + user key | nothing: the key says that this record is under this lease |
 | `r` + name | an access key: its rights, and the hashes of its secrets |
+| `v` + name | the time before which the certificates with this name are revoked |
 | `m` + name | the format, the position (applied index, revisions, log time …), the members, the epochs of `i` |
 
 **Old records.** A record that is replaced or deleted moves to `i`, together with the revision that ended it. To read a
@@ -47,6 +48,7 @@ SESSION = b"s"
 LEASE = b"l"
 ATTACHED = b"a"
 ACCESS = b"r"
+REVOKED = b"v"
 META = b"m"
 
 M_FORMAT = META + b"format"

@@ -342,6 +342,9 @@ class Machine:
         sessions.prepare(batch)
         if view.access is not self._access:
             view.access.prepare(batch, self._access)
+            if view.access.revoked != self._access.revoked:
+                # Flush soon. Otherwise a restarted node would accept the certificates until it hears from a leader.
+                self._unflushed_requests += FLUSH_REQUESTS
         position = Position(
             FORMAT,
             index,
@@ -510,6 +513,8 @@ class Machine:
             return self._read_leases(request, max(log_time_ms, self._position.log_time_ms))
         elif isinstance(request, model.ListAccess):
             return codec.encode_result(self._access.listed(request.after))
+        elif isinstance(request, model.ListRevoked):
+            return codec.encode_result(model.RevokedList(dict(sorted(self._access.revoked.items()))))
         elif isinstance(request, model.Digest):
             return txn.read_digest(self._read_view(), request)
         elif not is_read_only(request):  # type: ignore[arg-type]
@@ -628,6 +633,8 @@ class Machine:
         if not self._access.is_open:
             keys, last_number = self._access.observable(), self._access.last_number
             state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
+        if self._access.revoked:
+            state.update(layout.encode(sorted(self._access.revoked.items())))
         for key, packed in self._records.scan(b"", b""):
             state.update(b"%d %d " % (len(key), len(packed)))
             state.update(key)

@@ -1,8 +1,8 @@
 """Makes a new state from a backup. It has the backup's records and leases, but no history and no sessions.
 
-It also has the backup's access keys. So it is never more open than the old store was, and programs go on with the keys
-that they have. A key or a secret that has ended since the backup is valid again, until somebody ends it again. The
-leases belong to no access key any more: only an admin key can use them.
+It also has the backup's access keys and revoked certificates. So it is never more open than the old store was, and
+programs go on with the keys that they have. What has ended since the backup is valid again, until somebody ends it
+again. The leases belong to no access key any more: only an admin key can use them.
 
 Its revisions and its log begin `RESTORED_AHEAD` above the backup's revision. The old store may have gone on after the
 backup, and its clients remember revisions, leases, sessions and fencing tokens of that time. The restored store must
@@ -69,9 +69,14 @@ class Restoring:
                 put = self._batch.put
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
-        self._version = versions.WITH_ACCESS
+        self._version = max(self._version, versions.WITH_ACCESS)
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(numbers)).prepare(self._batch, Access({}, 0))
+
+    def revoked(self, before_s: dict[str, int]) -> None:
+        self._version = max(self._version, versions.WITH_REVOCATION)
+        for name, time_s in before_s.items():
+            self._batch.put(layout.REVOKED + name.encode(), b"%d" % time_s)
 
     def leases(self, leases: tuple[SavedLease, ...], log_time_ms: int) -> None:
         for lease in leases:

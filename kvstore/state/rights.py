@@ -7,9 +7,9 @@
 | adds to a number, deletes, or returns the old record | to write and to read: the answer says what was there |
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
 | grants a lease | to write any key |
-| lists leases or access keys, or makes a backup | to read all keys |
+| lists leases, access keys or revoked certificates, or makes a backup | to read all keys |
 | runs Redis commands | for each block: to read the keys of its commands, and to write those of commands that write |
-| changes members, access keys or versions, compacts, or hands over the leadership | admin |
+| changes members, access keys or versions, revokes certificates, compacts, or hands over the leadership | admin |
 
 The record of a large Redis key names the records of its members. A made-up record could name the members of another
 key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`). This also
@@ -41,6 +41,7 @@ from kvstore.model import (
     KeepSession,
     ListAccess,
     ListLeases,
+    ListRevoked,
     OpenSession,
     Put,
     Range,
@@ -55,7 +56,7 @@ from kvstore.work import pace
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
 # `commands.py` checks each block of commands by itself.
 _FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands})
-_READS_ALL = frozenset({ListLeases, ListAccess, Export})
+_READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export})
 _DENIED = "access_denied"
 # A longer key is cut in a refusal.
 _SHOWN_BYTES_MAX = 64

@@ -3,7 +3,7 @@
 - The files are PEM files. Their names are chosen by the operator: `kvstore certs` makes them, and so does any other
   authority.
 - Files are checked before they are used. An error names the file, the reason and the cure.
-- `Kept` takes up renewed files without a restart. New connections use them; open ones go on as they are.
+- `Kept` takes up renewed files without a restart. New connections use them. `trust.py` decides about open ones.
 
 Nodes and their clients speak only TLS 1.3, because all of them are as new as that.
 """
@@ -22,6 +22,7 @@ from msgspec import Struct
 from kvstore.errors import KvError, StartupError
 from kvstore.system.paths import absolute_path
 from kvstore.system.private import check_private
+from kvstore.system.x509 import Authorities, Certificate, authorities_in, claimed_by, shown_by
 
 # New files are noticed after this time. To look costs some microseconds, at a new connection.
 LOOK_S = 1.0
@@ -62,7 +63,7 @@ def certificate_files(ca: str, certificate: str = "", key: str = "") -> Certific
 
 class NodeContexts(Struct, frozen=True):
     """The TLS contexts of a node, for both ends of its connections, and when its certificate is valid (in seconds since
-    1970).
+    1970). It ends with the first certificate of its chain that ends.
 
     Neither context looks at the names in a certificate. `raft/wire/transport.py` does that, because the name of a node
     is not its address.
@@ -72,10 +73,17 @@ class NodeContexts(Struct, frozen=True):
     dialling: ssl.SSLContext
     valid_from_s: float
     valid_until_s: float
+    authorities: Authorities
 
 
 class Kept(Generic[T]):
-    """Something that was made from files. It is made again when one of them has changed."""
+    """Something that was made from files. It is made again within a second when one of them has changed.
+
+        key = kvstore.Kept((path,), lambda: read_key(path), log.error)
+        key.get()
+
+    All files of certificates and secrets are read through this class. So none needs a restart.
+    """
 
     def __init__(
         self,
@@ -174,46 +182,19 @@ def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
     for context in (accepting, dialling):
         _load(context, files)
     own = _try_out(accepting, dialling, files)
-    names = names_of(own)
-    if name not in names:
+    if name not in own.node_names:
         raise StartupError(
-            f"{files.certificate} is a certificate for {', '.join(sorted(names)) or 'a client'}, not for {name}: "
-            f"make one with `kvstore certs node {name}`",
+            f"{files.certificate} is a certificate for {', '.join(sorted(own.node_names)) or 'a client'}, not for "
+            f"{name}: make one with `kvstore certs node {name}`",
             code="certificate_mismatch",
         )
-    authorities = [
-        ca
-        for ca in accepting.get_ca_certs()
-        if ca["subject"] == own["issuer"]  # there are two after it was renewed
-    ]
-    try:
-        since, until = time_of(own, "notBefore"), time_of(own, "notAfter")
-        until = min(until, max((time_of(ca, "notAfter") for ca in authorities), default=until))
-    except ValueError:
-        raise StartupError(
-            f"{files.certificate} or {files.ca} is damaged (a time in it is not one): copy both files again",
-            code="certificate_unusable",
-        ) from None
-    return NodeContexts(accepting, dialling, since, until)
+    authorities = read_authorities(files.ca)
+    return NodeContexts(accepting, dialling, own.from_s, own.ends_s(authorities), authorities)
 
 
 def time_of(certificate: Mapping[str, Any], field: str) -> float:
     """Return `notBefore` or `notAfter` in seconds since 1970. Raises ValueError if the certificate is damaged there."""
     return ssl.cert_time_to_seconds(str(certificate[field]))
-
-
-def names_of(certificate: Mapping[str, Any] | None) -> frozenset[str]:
-    """Return the host names in a certificate, as `getpeercert` returned it. A client's certificate has none."""
-    return frozenset(name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "DNS")
-
-
-def client_name(certificate: Mapping[str, Any] | None) -> str:
-    """Return the common name in a certificate, which is the name of a client. Empty if there is none."""
-    for part in (certificate or {}).get("subject", ()):
-        for kind, name in part:
-            if kind == "commonName":
-                return str(name)
-    return ""
 
 
 def _load(context: ssl.SSLContext, files: CertificateFiles) -> None:
@@ -248,6 +229,15 @@ def _load_own(context: ssl.SSLContext, files: CertificateFiles) -> None:
         ) from None
 
 
+def read_authorities(path: str) -> Authorities:
+    """Return the CAs in a file. Raises `StartupError(certificate_unusable)`."""
+    try:
+        with open(path, "rb") as file:
+            return authorities_in(file.read())
+    except (OSError, ValueError) as error:
+        raise StartupError(f"{path} cannot be used ({error}): copy it again", code="certificate_unusable") from None
+
+
 def _load_authorities(context: ssl.SSLContext, path: str) -> None:
     _check_readable(path)
     try:
@@ -270,22 +260,23 @@ def _check_readable(path: str) -> None:
         ) from None
 
 
-def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: CertificateFiles) -> dict[str, Any]:
+def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: CertificateFiles) -> Certificate:
     """Shake hands with ourselves, as two nodes would. Returns the own certificate.
 
     So a certificate that the other nodes would refuse is found before it is used.
     """
     try:
-        own = _shake_hands(accepting, dialling)
+        own = shown_by(_shake_hands(accepting, dialling)[1])
     except ssl.SSLCertVerificationError as error:
         raise StartupError(
             f"other nodes would refuse {files.certificate} ({error.verify_message}): it must be signed by a CA in "
             f"{files.ca}, and its extended key usage must allow serverAuth and clientAuth",
             code="certificate_untrusted",
         ) from None
-    except ssl.SSLError as error:
+    except (ssl.SSLError, ValueError) as error:
+        why = error.reason if isinstance(error, ssl.SSLError) else error
         raise StartupError(
-            f"{files.certificate} or {files.ca} is damaged ({error.reason}): copy both files again",
+            f"{files.certificate} or {files.ca} is damaged ({why}): copy both files again",
             code="certificate_unusable",
         ) from None
     assert own, "the dialler has shown the certificate"
@@ -301,8 +292,21 @@ def has_host(contexts: NodeContexts, files: CertificateFiles, host: str) -> bool
     return True
 
 
-def _shake_hands(accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str | None = None) -> dict[str, Any] | None:
-    """Let two contexts shake hands in memory, at any time. Returns the certificate of the dialling side. Raises
+def is_of_a_node(server: ssl.SSLContext) -> bool:
+    """Return whether a server shows a certificate from `kvstore certs node`."""
+    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    try:
+        own = claimed_by(_shake_hands(server, anybody)[0])
+    except (ssl.SSLError, ValueError):
+        return False  # it is damaged, and its clients will say so
+    return own.is_of_own_ca and own.purpose == "node"
+
+
+def _shake_hands(
+    accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str | None = None
+) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+    """Let two contexts shake hands in memory, at any time. Returns the dialling side and the accepting side. Raises
     `ssl.SSLCertVerificationError`."""
     to_acceptor, to_dialler = ssl.MemoryBIO(), ssl.MemoryBIO()
     flags = accepting.verify_flags, dialling.verify_flags
@@ -314,4 +318,4 @@ def _shake_hands(accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str 
     for side in (dialler, acceptor, dialler, acceptor):
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return acceptor.getpeercert()
+    return dialler, acceptor

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 
 from kvstore.errors import KvError
-from kvstore.system.certificates import Kept, certificate_files, server_context
+from kvstore.system.certificates import Kept, certificate_files, is_of_a_node, server_context
 from kvstore.system.tls import Acceptor
 
 _log = logging.getLogger("kvstore")
@@ -39,6 +39,12 @@ def accept_tls(
     files = certificate_files(certificate, certificate, key)
     assert files is not None, "there is a certificate"
     contexts: Kept[ssl.SSLContext] = Kept((files.certificate, files.key), lambda: server_context(files), _not_renewed)
+    if is_of_a_node(contexts.get()):
+        _log.warning(
+            "%s is the certificate of a node, and whoever takes this server over gets its key: make one with `kvstore "
+            "certs server`",
+            files.certificate,
+        )
     return Acceptor(
         contexts.get, files, make_protocol, _call_later, _refused, plain_answer, lambda: handshakes_max
     ).accept

@@ -16,6 +16,8 @@ Rules
 - A handshake takes at most `HANDSHAKE_S`. Each listener has a limit on handshakes under way. At the limit, a new one
   replaces the oldest of the host that has most of them.
 - The protocol of a connection is made when the handshake is complete. It never sees a connection that was refused.
+- The certificate of the other side must be for the right purpose. The connection ends when it is not believed any
+  more (`trust.py`).
 - If a connection is refused, the other side is told why before it is closed.
 """
 
@@ -27,12 +29,14 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts
 from kvstore.system.countdown import Cancellable, Countdown
 from kvstore.system.tls_errors import why_failed
+from kvstore.system.trust import Trust
+from kvstore.system.x509 import Certificate, Purpose, shown_by
 
 if TYPE_CHECKING:
     from kvstore.system.env import Environment, Listener
@@ -61,6 +65,15 @@ def oldest_of_busiest_host(waiting: Mapping[_T, str]) -> _T:
     hosts = {connection: address.rpartition(":")[0] for connection, address in waiting.items()}
     counts = Counter(hosts.values())
     return max(hosts, key=lambda connection: counts[hosts[connection]])
+
+
+class Check(NamedTuple):
+    """Judges the certificate of the other side, if it shows one. It must be for `purpose` (None: for any).
+    `tell(error)` returns the bytes that say why it is refused."""
+
+    trust: Trust
+    purpose: Purpose | None
+    tell: Callable[[KvError], bytes] | None = None
 
 
 def _receiver(protocol: Above) -> Callable[[bytes], None]:
@@ -100,6 +113,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         host: str | None = None,
         is_acceptor: bool = False,
         plain_answer: bytes | None = b"",
+        check: Check | None = None,
     ) -> None:
         """`factory` makes the protocol above. `host` is the name that the other side's certificate must have; None if
         the protocol checks the names itself.
@@ -114,6 +128,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._host = host
         self._is_acceptor = is_acceptor
         self._plain_answer = plain_answer
+        self._check = check
+        self._certificate: Certificate | None = None  # of the other side, once it is believed
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_acceptor, server_hostname=host)
         self._call_later = call_later
@@ -166,6 +182,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._deadline.stop()
+        if self._check is not None and self._certificate is not None:
+            self._check.trust.remove(self, self._certificate)
         if self._above is not None:
             self._above.connection_lost(self._error or exc)
         else:
@@ -192,8 +210,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._fail(why_failed(error, self._files, self._host))
         else:
             self._send()
+            if self._check is not None and not self._believes(self._check):
+                return
             self._deadline.stop()
             self._extra = {
+                "certificate": self._certificate,
                 "peercert": self._tls.getpeercert(),
                 "cipher": self._tls.cipher(),
                 "compression": self._tls.compression(),
@@ -205,6 +226,22 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._ended(None)
             above.connection_made(self)
             self._read()
+
+    def _believes(self, check: Check) -> bool:
+        """Judge the certificate of the other side. If it is refused, say why, and return False."""
+        try:
+            shown = shown_by(self._tls)
+            error = None if shown is None else check.trust.why_refused(shown, check.purpose)
+        except ValueError as damage:
+            shown, error = None, Refused(f"the certificate is damaged: {damage}", code="certificate_untrusted")
+        if error is not None:
+            if check.tell is not None:
+                self.write(check.tell(error))
+            self._fail(error)
+        elif shown is not None:
+            self._certificate = shown
+            check.trust.add(self, shown, self._call_later)
+        return error is None
 
     def _meet_plain(self, data: bytes) -> None:
         """The other side does not use TLS."""
@@ -239,7 +276,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._below.close()
 
     def refuse(self, error: KvError) -> None:
-        """End the handshake at once."""
+        """End the handshake, or the open connection, at once."""
         self._error = self._error or error
         if self._is_connected:
             self._below.abort()
@@ -362,7 +399,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return what asyncio's own TLS transport returns: `peercert` is the certificate of the other side, if it has
-        shown one."""
+        shown one. With a `Check`, `certificate` is the same as a `Certificate`."""
         return self._extra[name] if name in self._extra else self._below.get_extra_info(name, default)
 
 
@@ -381,8 +418,9 @@ class Acceptor:
         refused: Refusal,
         plain_answer: bytes | None,
         room: Room,
+        check: Check | None = None,
     ) -> None:
-        """`context()` returns the newest context. `listen` explains the last three."""
+        """`context()` returns the newest context. `listen` explains `refused`, `plain_answer` and `room`."""
         self._context = context
         self._files = files
         self._factory = factory
@@ -390,6 +428,7 @@ class Acceptor:
         self._refused = refused
         self._plain_answer = plain_answer
         self._room = room
+        self._check = check
         self._under_way: dict[TlsStream, None] = {}  # oldest first
 
     def accept(self) -> asyncio.Protocol:
@@ -409,6 +448,7 @@ class Acceptor:
             self._call_later,
             is_acceptor=True,
             plain_answer=self._plain_answer,
+            check=self._check,
         )
         if len(self._under_way) >= self._room():
             # The oldest few are enough to choose from. A port for clients may have thousands.
@@ -434,6 +474,7 @@ class Tls:
         self.contexts = contexts
         self.files = files
         self.accepts_plain = accepts_plain
+        self.trust = Trust(lambda: contexts.get().authorities)
 
 
 class _Listener:
@@ -457,12 +498,15 @@ async def listen(
     refused: Refusal,
     plain_answer: bytes | None,
     room: Room,
+    purpose: Purpose | None = None,
+    tell: Callable[[KvError], bytes] | None = None,
 ) -> Listener:
     """Do the same as `Network.listen`. If the node has certificates, the connections use TLS.
 
     - `refused(peer, error)` is called for each connection whose handshake fails.
     - `plain_answer` is sent to those who do not use TLS. If it is None, they are welcome.
     - `room()` returns how many handshakes may be under way, at least 1.
+    - `purpose` and `tell` are those of `Check`.
     """
     tls = env.tls
     if tls is None:
@@ -475,6 +519,7 @@ async def listen(
         refused,
         None if tls.accepts_plain else plain_answer,
         room,
+        Check(tls.trust, purpose, tell),
     )
     return _Listener(await env.network.listen(address, acceptor.accept), acceptor)
 
@@ -490,7 +535,7 @@ def connect(
 ) -> None:
     """Do the same as `Network.connect`. If the node has certificates, use TLS, unless `is_plain`.
 
-    The name in the other side's certificate is not checked here.
+    The other side must have the certificate of a node. The name in it is not checked here.
     """
     tls = env.tls
     if tls is None or is_plain:
@@ -502,6 +547,7 @@ def connect(
             failed(error)
 
     def encrypted() -> asyncio.Protocol:
-        return TlsStream(tls.contexts.get().dialling, tls.files, factory, ended, env.scheduler.call_later)
+        context, check = tls.contexts.get().dialling, Check(tls.trust, "node")
+        return TlsStream(context, tls.files, factory, ended, env.scheduler.call_later, check=check)
 
     env.network.connect(address, encrypted, failed, timeout_s)

@@ -23,7 +23,7 @@ _THEIRS = {
         f"has expired: renew it there with `kvstore certs`. If it is still valid, {_CLOCKS}",
     ),
     26: (
-        "certificate_untrusted",
+        "certificate_wrong_purpose",
         "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
     ),
 }
@@ -41,7 +41,7 @@ _OURS = {
         f"is not valid yet, or does not have the name that it wants: {_CLOCKS}, and look at `kvstore certs show`",
     ),
     "UNSUPPORTED_CERTIFICATE": (
-        "certificate_refused",
+        "certificate_wrong_purpose",
         "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
     ),
 }

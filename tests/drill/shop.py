@@ -140,14 +140,14 @@ class Shop:
         """Make or renew the certificates of the nodes and of the shop, and copy them to their machines."""
         await asyncio.gather(
             self.command("certs", "client", "worker", "--certs", str(self.office)),
-            self._certify("shop", self.proxy.address, *self.shops),
-            *(self._certify(name, machine.address, machine) for name, machine in self.nodes.items()),
+            self._certify("server", "shop", self.proxy.address, *self.shops),
+            *(self._certify("node", name, machine.address, machine) for name, machine in self.nodes.items()),
         )
 
-    async def _certify(self, name: str, address: str, *machines: Machine) -> None:
+    async def _certify(self, kind: str, name: str, address: str, *machines: Machine) -> None:
         addresses = {address, *(machine.address for machine in machines)}
         options = [f"--address={address}" for address in addresses]
-        await self.command("certs", "node", name, "--certs", str(self.office), *options)
+        await self.command("certs", kind, name, "--certs", str(self.office), *options)
         for machine in machines:
             for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
                 shutil.copy(self.office / file, machine.certs)
@@ -205,17 +205,30 @@ class Shop:
         for name in ("node", "users", "orders"):
             self.programs[f"{name} on {lost.name}"].kill()
         await self.command("member", "remove", "n2", "--timeout", str(PATIENCE_S))
-        await self.command("access", "add", "n2", "--admin", "--certificate")  # so that the new node may join
-        others = ",".join(f"{self.nodes[name].address}:{CLIENTS}" for name in ("n1", "n3"))
+        await self.command("certs", "revoke", "n2", "--certs", str(self.office))
+        made = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
+        self._write_key("join", made["secret"])
+        others = self.url_of("join", self.nodes["n1"], self.nodes["n3"])
         self.nodes["n2"], self.shops = self.spare, [self.shops[0], self.spare]
-        await self._certify("n2", self.spare.address, self.spare)
-        await self._certify("shop", self.proxy.address, *self.shops)
-        node = self._start_node(self.spare, "n2", "join", "--endpoints", others)
+        await self._certify("node", "n2", self.spare.address, self.spare)
+        await self._certify("server", "shop", self.proxy.address, *self.shops)
+        node = self._start_node(self.spare, "n2", "join", KVSTORE_URL=others)
         await until(lambda: _says(node, "joined"), PATIENCE_S, "the new node has joined")
-        await self.command("access", "remove", "n2")
+        await self.command("access", "remove", "join")
+        await self._refuses_node_of(lost)
         await self.serves(self.spare)
         self._start_shop(self.spare)
         await self._are_ready(self.spare)
+
+    async def _refuses_node_of(self, lost: Machine) -> None:
+        """Check that the certificate on a lost machine is of no use, although a member has its name again."""
+        context = self.tls
+        context.load_cert_chain(lost.certs / "n2.pem", lost.certs / "n2.key")
+        for port, code in ((PEERS, b"certificate_revoked"), (CLIENTS, b"certificate_wrong_purpose")):
+            reader, writer = await asyncio.open_connection(self.nodes["n1"].address, port, ssl=context)
+            answer = await asyncio.wait_for(reader.read(4096), PATIENCE_S)
+            writer.transport.abort()
+            assert code in answer, f"port {port} says to the lost machine: {answer!r}"
 
     # --- the shop -----------------------------------------------------------------------------------------------------
 
@@ -305,8 +318,8 @@ class Shop:
 
         await until(is_listed, PATIENCE_S, "the list has the erased account")
         machine = Machine("restored", 20, self.path)
-        await self._certify("r1", machine.address, machine)
-        await self._certify("shop", machine.address, machine)
+        await self._certify("node", "r1", machine.address, machine)
+        await self._certify("server", "shop", machine.address, machine)
         where = ("--data-dir", str(machine.path / "data"), "--peers", peer_of("r1", machine))
         await self.command("restore", str(backup), "--name", "r1", *where, "--cluster-token", secrets.token_hex(16))
         self._start_node(machine, "r1", "serve")

@@ -16,9 +16,10 @@ _MONTHS = timedelta(days=60)
 
 
 class Pki:
-    """One directory with all files. `shop` is a client. `n1-expired` and `n1-early` are n1 at another time.
+    """One directory with all files. `shop` is a client, and `proxy` a server with the addresses of n1.
 
-    `stranger.pem` is another CA, and `n1-stranger` is what it says of n1.
+    `n1-expired` and `n1-early` are n1 at another time. `stranger.pem` is another CA, and `n1-stranger` is what it says
+    of n1.
     """
 
     def __init__(self, path: Path) -> None:
@@ -32,6 +33,7 @@ class Pki:
         self.write("n1-expired", issue(self.authority, "n1", [], now=now - _MONTHS, days=30))
         self.write("n1-early", issue(self.authority, "n1", [], now=now + _MONTHS))
         self.write("n1-stranger", issue(stranger, "n1", []))
+        self.write("proxy", issue(self.authority, "proxy", ["n1", "127.0.0.1", "localhost"], is_server=True))
         self.write("shop", issue(self.authority, "shop", None))
 
     def write(self, name: str, issued: Issued) -> None:
@@ -58,7 +60,9 @@ class Pki:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
             context.load_cert_chain(files.certificate, files.key)
-        return Tls(Kept((), lambda: NodeContexts(*contexts, 0.0, 0.0), _nothing_is_wrong), files, accepts_plain=False)
+        return Tls(
+            Kept((), lambda: NodeContexts(*contexts, 0.0, 0.0, {}), _nothing_is_wrong), files, accepts_plain=False
+        )
 
 
 @functools.cache

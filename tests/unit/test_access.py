@@ -48,9 +48,10 @@ async def served(path: Path, **changed: Any) -> AsyncIterator[Served]:
     env = system_environment(asyncio.get_running_loop())
     log = RecordingLog()
     members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
+    usual = {"cluster_id": "c", "members": members}
     options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), cluster_id="c", members=members, peer_listen="127.0.0.1:0",
-        client_listen="127.0.0.1:0", heartbeat_ms=20, election_min_ms=70, election_max_ms=80, **changed,
+        name="n1", data_dir=str(path / "n1"), peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0", heartbeat_ms=20,
+        election_min_ms=70, election_max_ms=80, **{**usual, **changed},
     )  # fmt: skip
     node = build_node(options, env, log)
     await node.start()

@@ -32,7 +32,7 @@ class Setup:
 
         env, raft = virtual_environment(self.world), cast(RaftNode, self.raft)
         self.admission = Admission(env, raft, machine, needs_key=needs_key)
-        self.connection = SimpleNamespace(actor=NOBODY, certified_name="")
+        self.connection = SimpleNamespace(actor=NOBODY, certificate=None)
         self.answers: list[KvError | None] = []
 
     def admit(self, name: str = "", secret: str = SECRET) -> None:
@@ -52,7 +52,7 @@ def test_a_known_key_is_admitted_at_once_also_without_a_leader() -> None:
 
 def test_a_certificate_with_the_name_of_a_key_also_proves_it() -> None:
     setup = Setup(CLOSED)
-    setup.connection.certified_name = "ops"
+    setup.connection.certificate = SimpleNamespace(name="ops")
     setup.admit()
     assert setup.codes() == [""]
     assert setup.connection.actor == CLOSED.by_name["ops"].number
@@ -95,7 +95,7 @@ def test_a_refusal_comes_late_and_says_why(access: Access, name: str, secret: st
 
 def test_a_refusal_names_the_certificate_that_has_no_access_key() -> None:
     setup = Setup(CLOSED)
-    setup.connection.certified_name = "shop"
+    setup.connection.certificate = SimpleNamespace(name="shop")
     setup.admit()
     setup.raft.confirm()
     setup.world.advance(REFUSED_AFTER_S)

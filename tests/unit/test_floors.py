@@ -15,7 +15,7 @@ from tests.imports import ROOT, imported, imports, modules, name_of, sources, to
 GROUND = {"counter", "addresses", "backup", "codec", "errors", "installed", "limits", "meters", "model", "packing"}
 GROUND |= {"backoff", "secret", "shares", "versions", "work"}
 OUTSIDE = {f"system.{name}" for name in ("countdown", "env", "rate_limited_log", "dialling", "shortage")}
-OUTSIDE |= {"system.certificates", "system.tls"}
+OUTSIDE |= {"system.certificates", "system.tls", "system.trust", "system.x509"}
 KVSTORE = {
     "model": set(),
     "addresses": {"errors"},

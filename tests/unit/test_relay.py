@@ -297,6 +297,20 @@ def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatc
         cluster.do(cluster.client("n2", name="ops").put(b"a", b"1"))
 
 
+def test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on(pki: Pki) -> None:
+    with running(Cluster(pki)) as cluster:
+        cluster.until(lambda: cluster.nodes["n1"].machine.version >= 7)
+        cluster.do(cluster.client("n1").certificates_revoke("thief", 100))
+        answers: list[codec.ServerFrame] = []
+        for made_s in (99, 100):
+            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", made_s=made_s))
+            write = codec.Write(made_s, 0, 0, 0, msgspec.Raw(codec.encode_request(model.Put(b"a", b"1"))))
+            cluster.nodes["n2"].handle(codec.Relayed(made_s, "", write), answers.append, cast(Any, client))
+        cluster.until(lambda: len(answers) == 2)
+        assert [type(answer) for answer in answers] == [codec.Failure, codec.Answer]
+        assert cluster.nodes["n1"].machine.revision == 1
+
+
 def test_the_address_of_the_leader_may_lead_to_another_node(cluster: Cluster) -> None:
     """As through a tunnel whose end on this machine has the address that the leader has on its own."""
     entry = cluster.network.listeners["127.0.0.2:7420"]

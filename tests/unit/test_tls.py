@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cli.authority import issue, new_authority
 from kvstore.errors import KvError
-from kvstore.system.certificates import client_name, names_of, node_contexts
+from kvstore.system.certificates import node_contexts
 from kvstore.system.env import Environment, SystemFiles, TcpNetwork
 from kvstore.system.tls import HANDSHAKE_S, Acceptor, Tls, connect, listen
 from tests.fakes.network import FakeNetwork, VirtualTime, run
@@ -91,9 +91,9 @@ def test_both_ends_know_who_the_other_is(pki: Pki) -> None:
     world = World(pki.tls("n1"))
     ours, failed = world.dial(pki.tls("n2"))
     (theirs,) = world.accepted
-    assert "n1" in names_of(ours.stream.get_extra_info("peercert"))
-    assert "n2" in names_of(theirs.stream.get_extra_info("peercert"))
-    assert client_name(theirs.stream.get_extra_info("peercert")) == "n2"
+    assert ours.stream.get_extra_info("certificate").node_names == {"n1"}
+    assert theirs.stream.get_extra_info("certificate").node_names == {"n2"}
+    assert theirs.stream.get_extra_info("peercert")["subject"] == ((("commonName", "n2"),),)
     assert failed == world.refused == []
 
 

@@ -93,7 +93,8 @@ def test_nodes_of_one_ca_talk_with_each_other(pki: Pki) -> None:
     ("files", "ca", "code"),
     [
         ("n3", "ca", "certificate_mismatch"),
-        ("shop", "ca", "certificate_missing"),
+        ("shop", "ca", "certificate_wrong_purpose"),
+        ("proxy", "ca", "certificate_wrong_purpose"),
         ("n1-stranger", "stranger", "certificate_untrusted"),
         ("n1-expired", "ca", "certificate_expired"),
     ],

@@ -35,7 +35,6 @@ import msgspec
 from kvstore.codec import oversized
 from kvstore.errors import CODES, KvError, Refused, Unavailable, error_for
 from kvstore.raft.members import Admission
-from kvstore.system.certificates import names_of
 
 PROTOCOL_VERSION = 1
 MAGIC = b"kvpeer"
@@ -156,7 +155,7 @@ class Connection(asyncio.Protocol):
     """See the module's docstring.
 
     - `peer`: the other side's name. `peer_identity`: its identity, once `was_open`.
-    - `certified_names`: the names in the certificate of the other side. None if the connection is not encrypted.
+    - `certified_names`: the nodes that the other side may be, by its certificate. None without TLS.
     - `introduced`: the identity that this side has sent. `was_refused`: the other side has sent REFUSE.
     - `receive(peer, body)`: gets every body; set by the owner.
     """
@@ -324,7 +323,8 @@ class Connection(asyncio.Protocol):
             self._stream.abort()
             return
         if transport.get_extra_info("sslcontext") is not None:
-            self.certified_names = names_of(transport.get_extra_info("peercert"))
+            shown = transport.get_extra_info("certificate")
+            self.certified_names = frozenset() if shown is None else shown.node_names
         self._stream.set_write_buffer_limits(high=self._low_mark_bytes, low=self._low_mark_bytes)
         if self.dialled:
             self._greet(_Kind.HELLO)

@@ -187,6 +187,8 @@ class Transport:
                 self._count_refusal,
                 _NEEDS_TLS,
                 lambda: STRANGERS_MAX,
+                "node",
+                lambda error: refusal_frame(error.code, error.message),
             )
         except OSError as error:
             raise cannot_listen(self._listen_address, error) from error
