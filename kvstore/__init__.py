@@ -64,6 +64,7 @@ from kvstore.model import (
     prefix_end,
     unchanged,
 )
+from kvstore.system.certificates import Kept
 from kvstore.system.https import accept_tls
 
 __all__ = [
@@ -81,6 +82,7 @@ __all__ = [
     "Election",
     "Event",
     "InternalError",
+    "Kept",
     "KvError",
     "Lease",
     "LeaseResult",

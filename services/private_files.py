@@ -6,6 +6,7 @@ Mails, payments and logs are private from the moment at which their files are ma
 A secret never comes from the command line, because everybody on the machine can read that. It comes from an environment
 variable, or from the file in `data/secrets` that has the name of the variable. If there is neither, the first process
 that needs the secret makes the file. So a shop for development works at once, and no two shops have the same secret.
+A process that runs takes up a changed file by itself (`renewed_secret`). A changed variable needs a restart.
 
 In the shop of `make run`, each program also has an access key for the store. Its file in `data/access` has the line
 NAME:SECRET, which `?secret_file=` in a URL takes.
@@ -16,12 +17,19 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final, cast
+from typing import BinaryIO, Final, TypeVar, cast
 from urllib.parse import quote
 
+import structlog
+
 import kvstore
+
+T = TypeVar("T")
+Renewed = T | Callable[[], T]
+"""A secret, or a function that returns what it is now. `newest` takes both."""
 
 SECRETS: Final = Path("data/secrets")
 ACCESS: Final = Path("data/access")
@@ -74,9 +82,35 @@ def secret(name: str) -> str:
     given = variable(name)
     if given:
         return given
-    path = secret_file(name)
+    return _secret_in(secret_file(name), _kept)
+
+
+def renewed_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
+    """Return a function that returns `parse(secret)` for the newest secret. Raises `kvstore.StartupError`, as `parse`
+    may do.
+
+    If the file is wrong or missing later, the last secret stays, and the log says why."""
+    first, path = parse(secret(name)), secret_file(name)
+    if variable(name):
+        return lambda: first
+
+    def report(error: kvstore.KvError) -> None:
+        structlog.get_logger("services").error("the old secret stays in use", name=name, error=str(error))
+
+    return kvstore.Kept((str(path),), lambda: parse(_secret_in(path, _read)), report).get
+
+
+def newest(given: Renewed[T]) -> T:
+    """Return what a secret is now."""
+    return cast(T, given()) if callable(given) else given
+
+
+def _secret_in(path: Path, read: Callable[[Path], str]) -> str:
+    name = path.name
     try:
-        found = _kept(path)
+        found = read(path)
+    except UnicodeError:
+        raise kvstore.StartupError(f"{path} holds no text: write a secret into it") from None
     except OSError as error:
         raise kvstore.StartupError(
             f"{name} is not set, and {path} cannot be used ({error.strerror}): set {name}"
@@ -113,6 +147,10 @@ def _kept(path: Path, before: str = "") -> str:
     Raises OSError, and `kvstore.StartupError`."""
     if not path.exists():
         _make_secret(path, before)
+    return _read(path)
+
+
+def _read(path: Path) -> str:
     _check_private(path)
     return path.read_text().strip()
 

@@ -28,7 +28,11 @@ from kvstore.system.descriptors import current_limit, raise_limit, shares_of
     "--listen", default="127.0.0.1:6379", show_default=True, metavar="HOST:PORT", help="Where Redis clients connect."
 )
 @endpoints_option
-@click.option("--certificate", type=AbsolutePath(exists=True, dir_okay=False), help="PEM file: serve with TLS.")
+@click.option(
+    "--certificate",
+    type=AbsolutePath(exists=True, dir_okay=False),
+    help="PEM file: serve with TLS. `kvstore certs server` makes one.",
+)
 @click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
 @click.option("--auth", "needs_auth", is_flag=True, help="Clients on this machine also need an access key.")
 @click.pass_context

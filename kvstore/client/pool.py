@@ -47,6 +47,7 @@ from kvstore.client.url import ENDPOINTS_MAX, Credentials
 from kvstore.codec import ClientFrame, Failure, Hello, HelloAs, ServerFrame, StatusAnswer, StatusRequest, Welcome
 from kvstore.errors import KvError, error_for
 from kvstore.model import NodeStatus
+from kvstore.system.certificates import LOOK_S
 from kvstore.system.countdown import Countdown
 
 # A node answers the handshake at once. A process that accepts the connection and stays silent is stopped, or not a
@@ -127,6 +128,7 @@ class Link:
         "_is_refused",
         "_opening_since",
         "_pool",
+        "_renewing",
         "_welcome",
         "address",
         "channel",
@@ -148,6 +150,7 @@ class Link:
         self._pool = pool
         self._failures = 0
         self._handshaking = Countdown(pool.loop.call_later)
+        self._renewing = Countdown(pool.loop.call_later)
         self._is_refused = False  # the handshake that is ending was refused
         self._opening_since = 0.0
         self._welcome: Welcome | None = None  # while the handshake waits for the ancestors of the cluster
@@ -212,7 +215,17 @@ class Link:
             channel.close("closed by this client")
             return
         self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection and did not answer")
+        key = self._pool.credentials
+        if key is not None and key.file is not None:
+            self._renewing.start(LOOK_S, self._follow, key, key.newest_secret)
         channel.send(self._pool.hello(), self)
+
+    def _follow(self, key: Credentials, shown: str) -> None:
+        """Connect again when the file has a new secret. So no request fails when the old one ends."""
+        if key.newest_secret == shown:
+            self._renewing.start(LOOK_S, self._follow, key, shown)
+        else:
+            self.close("the access key has a new secret")
 
     def on_failed(self, reason: str, code: str = "") -> None:
         if code:
@@ -230,6 +243,7 @@ class Link:
 
     def _end(self, reason: str) -> None:
         self._handshaking.stop()
+        self._renewing.stop()
         was_ready = self.state is LinkState.READY
         self.channel = self._welcome = None
         self.why_no_leader = None
@@ -449,7 +463,7 @@ class Pool:
         key = self.credentials
         if key is None:
             return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id)
-        return HelloAs(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.secret)
+        return HelloAs(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.newest_secret)
 
     def admit(self, cluster_id: str, ancestors: tuple[str, ...], may_replace: bool) -> str:
         """Return why a node of this cluster must not be used. Empty if it may. `may_replace`: the node answered at a

@@ -13,6 +13,7 @@ read it there.
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from typing import Any
@@ -21,8 +22,10 @@ from urllib.parse import parse_qsl, urlencode
 from msgspec import Struct
 
 from kvstore.addresses import is_loopback, split_address
+from kvstore.errors import KvError, StartupError
 from kvstore.limits import is_node_name
 from kvstore.secret import check_secret, without_secrets
+from kvstore.system.certificates import Kept
 from kvstore.system.paths import absolute_path
 from kvstore.system.private import read_private
 
@@ -39,12 +42,18 @@ _PARAMETERS = frozenset({"ca", "certificate", "key", "server_name", "cluster_fil
 class Credentials(Struct, frozen=True):
     """The name of an access key, and the secret that proves it.
 
-    With `stays_here`, the secret must not leave this machine, because the connections are not encrypted.
+    With `stays_here`, the secret must not leave this machine, because the connections are not encrypted. If the
+    secret comes from a file, `file` has what is there now.
     """
 
     name: str
     secret: str
     stays_here: bool = False
+    file: Kept[str] | None = None
+
+    @property
+    def newest_secret(self) -> str:
+        return self.secret if self.file is None else self.file.get()
 
     def may_travel_to(self, address: str) -> bool:
         """Return whether the secret may be shown to the node at this address. `address` may be malformed."""
@@ -131,13 +140,9 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
     name, colon, secret = text.partition(":")
     if not text and not secret_file:
         return None
-    if secret_file and not colon:
-        written, _, secret = read_private(absolute_path(secret_file)).rpartition(":")
-        if written and not is_node_name(written):  # such as the whole line that `kvstore access add` has printed
-            raise ValueError("the secret_file needs one line with NAME:SECRET, and nothing else of the URL")
-        name = name or written
-        if written not in ("", name):
-            raise ValueError("the URL names another access key than its secret_file: leave out the name in the URL")
+    path = absolute_path(secret_file) if secret_file and not colon else ""
+    if path:
+        name, secret = _read_key(path, name)
     if not is_node_name(name) or bool(colon) == bool(secret_file):
         raise ValueError(f"write the access key as {SCHEME}NAME:SECRET@…, or as {SCHEME}NAME@…?secret_file=PATH")
     if colon and any(secret and secret in argument for argument in sys.argv):
@@ -146,7 +151,31 @@ def _credentials(text: str, secret_file: str, may_travel: bool) -> Credentials |
             f"the URL into the environment variable {VARIABLES[0]}, or the secret into a file (?secret_file=PATH). "
             "If others may have read it, replace it: `kvstore access rotate`"
         )
-    return Credentials(name, check_secret(secret), not may_travel)
+    check_secret(secret)
+
+    def read_again() -> str:
+        try:
+            return check_secret(_read_key(path, name)[1])
+        except ValueError as error:
+            raise StartupError(f"{path} has no secret that can be used: {error}") from None
+
+    file = Kept((path,), read_again, _not_renewed) if os.path.isfile(path) else None  # a pipe can be read only once
+    return Credentials(name, secret, not may_travel, file)
+
+
+def _read_key(path: str, name: str) -> tuple[str, str]:
+    """Return the name and the secret in a file. `name` is that of the URL, or empty. Raises `ValueError`, and
+    `StartupError(file_not_private)`."""
+    written, _, secret = read_private(path).rpartition(":")
+    if written and not is_node_name(written):  # such as the whole line that `kvstore access add` has printed
+        raise ValueError("the secret_file needs one line with NAME:SECRET, and nothing else of the URL")
+    if name and written not in ("", name):
+        raise ValueError("the URL names another access key than its secret_file: leave out the name in the URL")
+    return name or written, secret
+
+
+def _not_renewed(error: KvError) -> None:
+    logging.getLogger("kvstore").error("%s. Until then, this client uses the old secret", error)
 
 
 def _parameters(query: str) -> dict[str, str]:

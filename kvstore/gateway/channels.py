@@ -3,6 +3,9 @@
 A message is a change of a record of the store, and each gateway watches these records while it has subscribers. So a
 message reaches the subscribers of all gateways once and in order, also while the leader changes. A message that a
 transaction or a script sends comes exactly if it takes effect. Events of keys travel in the same way.
+
+There is one watch for each access key, with the rights of that key. So the cluster decides for each message who gets
+it. If it ends a watch because a right was taken away, the connections of these subscribers end too.
 """
 
 from __future__ import annotations
@@ -11,15 +14,17 @@ import asyncio
 import logging
 import re
 import time
+from collections import Counter
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.client.client import Client
-from kvstore.errors import KvError
+from kvstore.errors import KvError, Refused
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.matching import CHANNEL_BYTES_MAX, check_patterns, fitting, weight_of
 from kvstore.gateway.requests import Command
+from kvstore.gateway.store import Store
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.patterns import pattern
@@ -42,12 +47,22 @@ _SLICE_S = 0.005
 _SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
 
 
-class Channels:
-    """The subscribers of this gateway."""
+class _Feed:
+    """The subscribers that have one access key, and how many of them have each pattern. `task` receives for them."""
 
-    def __init__(self, client: Client, root: bytes) -> None:
-        self._client = client
-        self._record = root + MESSAGES
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.connections: set[Connection] = set()
+        self.patterns: Counter[bytes] = Counter()
+        self.task: asyncio.Task[None] | None = None
+
+
+class Channels:
+    """The subscribers of this gateway. The subscriptions of a client stay with the access key of its first one."""
+
+    def __init__(self) -> None:
+        self.feeds: dict[Store, _Feed] = {}
+        self._feed_of: dict[Connection, _Feed] = {}
         self.channels: dict[bytes, dict[Connection, None]] = {}
         self.patterns: dict[bytes, dict[Connection, None]] = {}
         self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # None: no message has needed it yet
@@ -55,21 +70,15 @@ class Channels:
         self._payers: dict[bytes, Caller] = {}  # by pattern: who has subscribed to it first
         self._matching = asyncio.Lock()
         self._matched_s = 0.0  # since the last pause
-        self._task: asyncio.Task[None] | None = None
         self.subscribing: set[asyncio.Future[None]] = set()
         """One future for each SUBSCRIBE that waits for the store. Its client may have sent further ones."""
 
-    @property
-    def is_starting(self) -> bool:
-        """True if there are subscribers, but a message that is sent now might not reach them."""
-        return self._task is None and bool(self.channels or self.patterns)
-
-    async def listen(self) -> None:
-        """Begin to receive messages, if that has not happened yet. Raises `KvError`."""
-        if self._task is None:
-            revision = (await self._client.range(self._record)).revision
-            if self.is_starting:
-                self._task = asyncio.get_running_loop().create_task(self._receive(revision + 1))
+    async def listen(self, feed: _Feed) -> None:
+        """Begin to receive messages, if that has not happened yet. Raises `KvError`, also if the access key may not
+        read them."""
+        revision = (await feed.store.client.range(feed.store.root + MESSAGES)).revision
+        if feed.task is None and feed.connections:
+            feed.task = asyncio.get_running_loop().create_task(self._receive(feed, revision + 1))
 
     def check_room(self, connection: Connection, names: set[bytes], *, is_pattern: bool) -> None:
         """Raise `CommandError` if the client may not have these further subscriptions."""
@@ -81,39 +90,55 @@ class Channels:
             if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.caller, weight):
                 raise CommandError("ERR this access key has too many patterns here; use fewer, or shorter ones")
 
-    def subscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> None:
+    def subscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> _Feed:
+        feed = self._feed_of.get(connection) or self.feeds.get(connection.store) or _Feed(connection.store)
+        self._feed_of[connection] = self.feeds[feed.store] = feed
+        feed.connections.add(connection)
         own = connection.patterns if is_pattern else connection.channels
         if name not in own:
             own.add(name)
+            if is_pattern:
+                feed.patterns[name] += 1
             connection.subscribed_bytes += _size_of(name, is_pattern)
         if is_pattern and name not in self.patterns:
             self._compiled[name], self._payers[name] = None, connection.store.caller
             self._weights.add(connection.store.caller, weight_of(name))
         (self.patterns if is_pattern else self.channels).setdefault(name, {})[connection] = None
+        return feed
 
     def unsubscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> None:
         own = connection.patterns if is_pattern else connection.channels
-        if name in own:
-            own.remove(name)
-            connection.subscribed_bytes -= _size_of(name, is_pattern)
+        if name not in own:
+            return
+        own.remove(name)
+        connection.subscribed_bytes -= _size_of(name, is_pattern)
         known = self.patterns if is_pattern else self.channels
         subscribers = known.get(name, {})
         subscribers.pop(connection, None)
         if not subscribers and known.pop(name, None) is not None and is_pattern:
             del self._compiled[name]
             self._weights.add(self._payers.pop(name), -weight_of(name))
-        if not self.channels and not self.patterns and self._task is not None:
-            self._task.cancel()
-            self._task = None
+        feed = self._feed_of[connection]
+        if is_pattern:
+            feed.patterns[name] -= 1
+            if not feed.patterns[name]:
+                del feed.patterns[name]
+        if not connection.is_subscribed:
+            self._feed_of.pop(connection).connections.remove(connection)
+        if not feed.connections:
+            del self.feeds[feed.store]
+            if feed.task is not None:
+                feed.task.cancel()
 
-    async def patterns_for(self, channel: bytes) -> list[bytes]:
-        """Return the patterns that a channel fits. If that takes long, the gateway does other work in between."""
-        if not self.patterns or len(channel) > CHANNEL_BYTES_MAX:
+    async def patterns_for(self, channel: bytes, among: Iterable[bytes]) -> list[bytes]:
+        """Return those patterns that a channel fits. If that takes long, the gateway does other work in between."""
+        names = tuple(among)
+        if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []
         found = []
         async with self._matching:  # so the loop has one slice in each turn, however many clients publish
-            for name, compiled in tuple(self._compiled.items()):
-                began = time.monotonic()
+            for name in names:
+                began, compiled = time.monotonic(), self._compiled.get(name)
                 regex = compiled or pattern(name)
                 if compiled is None and name in self._compiled:
                     self._compiled[name] = regex
@@ -125,30 +150,41 @@ class Channels:
                     await asyncio.sleep(0)
         return found
 
-    async def _receive(self, from_revision: int) -> None:
+    async def _receive(self, feed: _Feed, from_revision: int) -> None:
+        client, record = feed.store.client, feed.store.root + MESSAGES
         while True:
-            watch = self._client.watch(prefix=self._record, from_revision=from_revision, deletes=False, future=True)
+            watch = client.watch(prefix=record, from_revision=from_revision, deletes=False, future=True)
             try:
                 async for event in watch:
                     from_revision = event.revision + 1
                     assert event.record is not None, "the watch asks for no deletions"
                     for channel, payload in _decode(event.record.value):
-                        await self._deliver(channel, payload)
+                        await self._deliver(feed, channel, payload)
             except (KvError, msgspec.DecodeError) as failure:  # anybody may write the record
-                _log.warning("messages may be missing: %s", failure)
                 is_forgotten = isinstance(failure, KvError) and failure.code == "revision_compacted"
+                if isinstance(failure, Refused) and not is_forgotten:
+                    _log.warning("subscribers are disconnected: %s", failure)
+                    for connection in tuple(feed.connections):
+                        connection.abort()
+                else:
+                    _log.warning("messages may be missing: %s", failure)
                 from_revision = 0 if is_forgotten else from_revision
                 await asyncio.sleep(_RETRY_S)
             finally:
                 await watch.close()
 
-    async def _deliver(self, channel: bytes, payload: bytes) -> None:
-        for connection in tuple(self.channels.get(channel, ())):
+    async def _deliver(self, feed: _Feed, channel: bytes, payload: bytes) -> None:
+        for connection in _of(feed, self.channels.get(channel, {})):
             connection.push(_message(connection, [b"message", channel, payload]))
-        for name in await self.patterns_for(channel):
-            for connection in tuple(self.patterns.get(name, ())):
+        for name in await self.patterns_for(channel, feed.patterns):
+            for connection in _of(feed, self.patterns.get(name, {})):
                 if not connection.is_closing:  # with many patterns, it may have got too much by now
                     connection.push(_message(connection, [b"pmessage", name, channel, payload]))
+
+
+def _of(feed: _Feed, subscribers: dict[Connection, None]) -> set[Connection]:
+    """Return those subscribers that belong to a feed. The work depends on the smaller of the two."""
+    return subscribers.keys() & feed.connections
 
 
 def _message(connection: Connection, parts: list[object]) -> bytes:
@@ -175,9 +211,9 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
     channels.check_room(connection, new, is_pattern=is_pattern)
     replies = []
     for name in args[1:]:
-        channels.subscribe(connection, name, is_pattern=is_pattern)
+        feed = channels.subscribe(connection, name, is_pattern=is_pattern)
         replies.append(_message(connection, [verb, name, _count(connection)]))
-    if connection.gateway.now() < connection.may_subscribe_until and not channels.is_starting:
+    if connection.gateway.now() < connection.may_subscribe_until and feed.task is not None:
         connection.push(b"".join(replies))
         return b""
     later: list[bytes] = []
@@ -187,8 +223,7 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
 
     async def run() -> bytes:
         try:
-            await connection.store.client.range(connection.store.root + MESSAGES)  # raises if it may not read them
-            await channels.listen()
+            await channels.listen(feed)
         except KvError:
             for name in new:
                 channels.unsubscribe(connection, name, is_pattern=is_pattern)
@@ -225,7 +260,9 @@ def publish(connection: Connection, args: Command) -> None:
     channels = connection.gateway.channels
 
     async def count() -> bytes:
-        subscribers = [channels.patterns.get(name, ()) for name in await channels.patterns_for(args[1])]
+        subscribers = [
+            channels.patterns.get(name, ()) for name in await channels.patterns_for(args[1], channels.patterns)
+        ]
         return b":%d\r\n" % sum(map(len, [channels.channels.get(args[1], ()), *subscribers]))
 
     def sent(reply: bytes, _revision: int) -> bytes | None:
@@ -239,11 +276,9 @@ def publish(connection: Connection, args: Command) -> None:
     async def run() -> None:
         if channels.subscribing:
             await asyncio.wait(channels.subscribing)
-        if channels.is_starting:
-            await channels.listen()
         connection.run(args, sent, writes=True)
 
-    if channels.subscribing or channels.is_starting:
+    if channels.subscribing:
         connection.work(run())
     else:
         connection.run(args, sent, writes=True)

@@ -4,6 +4,7 @@ It holds no data. So there can be any number of gateways, beside the programs th
 that ends loses nothing but its connections.
 
 It has a client of the cluster with its own access key, and one for each access key that its clients show.
+If the cluster refuses one of these, because its key or its secret has ended, the connections that use it end too.
 
 Each access key has a share of the connections, of their memory, and of the sandboxes (`kvstore/shares.py`). Clients
 that have not logged in have small pools of their own, with a share for each address.
@@ -24,7 +25,7 @@ from kvstore.addresses import is_loopback, split_address
 from kvstore.client.client import Client
 from kvstore.client.tls import tls_of
 from kvstore.client.url import Cluster, Credentials
-from kvstore.errors import KvError, Unavailable
+from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.gateway import blocking, callers, channels, functions, information, scanning, scripts, transactions  # noqa: F401
 from kvstore.gateway.blocking import Watches
 from kvstore.gateway.channels import Channels
@@ -52,6 +53,8 @@ _LOG_IN_S = 4.0
 _QUIET_S = 10.0
 # Secrets that are being tried at one time. Each has a client of the cluster meanwhile.
 _LOG_INS_MAX = 128
+# How long a connection may stay open after its access key has ended. The cluster gives it nothing meanwhile.
+_CHECK_KEYS_S = 1.0
 
 _log = logging.getLogger("kvstore")
 
@@ -102,7 +105,7 @@ class Gateway:
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
-        self.channels = Channels(self._client, REDIS_ROOT)
+        self.channels = Channels()
         self.libraries = Libraries(self._client, REDIS_ROOT)
         self.texts = Texts(self._client, REDIS_ROOT)
         self.connections: dict[int, Connection] = {}
@@ -141,6 +144,7 @@ class Gateway:
         bound = self._server.sockets[0].getsockname()
         self.address = f"{host}:{bound[1]}"
         self.begin(self._do_chores())
+        self.begin(self._check_keys())
 
     async def stop(self) -> None:
         """Close all connections. Commands on their way may still take effect."""
@@ -253,12 +257,24 @@ class Gateway:
         """Close the oldest client of the cluster that nobody uses."""
         used = {id(connection.store) for connection in self.connections.values() if connection.is_admitted}
         for credentials, store in self._stores.items():
-            if id(store) not in used:
+            if id(store) not in used and store not in self.channels.feeds:
                 del self._stores[credentials]
                 self._steps.pop(store, None)
                 self._waits.pop(store, None)
                 self.begin(store.client.close())
                 return
+
+    async def _check_keys(self) -> None:
+        """End the connections whose access key has ended. Otherwise they could still use the gateway itself."""
+        while True:
+            await asyncio.sleep(_CHECK_KEYS_S)
+            used = {one.store for one in self.connections.values() if one.is_admitted} - {self.own}
+            ended = {
+                store for store, has in zip(used, await asyncio.gather(*map(_has_ended, used)), strict=True) if has
+            }
+            for connection in tuple(self.connections.values()) if ended else ():
+                if connection.is_admitted and connection.store in ended:
+                    connection.abort()
 
     def steps_of(self, store: Store) -> Steps:
         if store not in self._steps:
@@ -305,6 +321,15 @@ class Gateway:
         if revision == NO_REVISION or reply[:1] != b":":
             raise ValueError(reply.decode(errors="replace").strip())
         return reply
+
+
+async def _has_ended(store: Store) -> bool:
+    """Return whether the cluster refuses the access key of a store. If the cluster is away, nobody knows."""
+    try:
+        await store.client.status(timeout=_LOG_IN_S)
+    except KvError as failure:
+        return isinstance(failure, Refused)
+    return False
 
 
 def _plain_commands() -> dict[bytes, bool]:

@@ -21,7 +21,7 @@ from services.pages.staff import customers, overview
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
 from services.pages.visit import Site
-from services.private_files import secret
+from services.private_files import renewed_secret
 from services.web.app import plain_app
 from services.web.connections import outgoing
 from services.web.limits import Limit
@@ -42,18 +42,21 @@ def checked_site(users_url: str, orders_url: str, name: str, public_url: str, ti
         zone = ZoneInfo(time_zone) if time_zone else None
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise CannotServe("startup_failed", f"there is no time zone {time_zone}: give a name like Asia/Tokyo") from None
-    key = secret("PAGES_SECRET")
-    if len(key) < _SECRET_CHARS_MIN:
-        raise CannotServe("startup_failed", f"PAGES_SECRET needs at least {_SECRET_CHARS_MIN} random characters")
     return Site(
         users_url=users_url.rstrip("/"),
         orders_url=orders_url.rstrip("/"),
-        secret=key,
+        secret=renewed_secret("PAGES_SECRET", _checked_secret),
         name=name,
         public_url=public_url.rstrip("/"),
         zone=zone,
         is_demo=is_demo,
     )
+
+
+def _checked_secret(secret: str) -> str:
+    if min(map(len, secret.splitlines())) < _SECRET_CHARS_MIN:
+        raise kvstore.StartupError(f"PAGES_SECRET needs at least {_SECRET_CHARS_MIN} random characters in each line")
+    return secret
 
 
 def create_app(

@@ -2,6 +2,8 @@
 
 The cookie is encrypted and signed (Fernet), so the browser can neither read the tokens in it nor change it. The server
 keeps nothing. So any number of processes can serve one visitor, if they have the same secret.
+
+The secret may have several lines. The first one encrypts, and all decrypt. So it can be replaced without signing out.
 """
 
 from __future__ import annotations
@@ -9,13 +11,15 @@ from __future__ import annotations
 import base64
 import hashlib
 import secrets
+from functools import lru_cache
 from typing import Final
 
 import msgspec
 from aiohttp import web
-from cryptography.fernet import Fernet, InvalidToken
+from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
+from services.private_files import Renewed, newest
 from services.web.tokens import Role
 
 KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
@@ -58,21 +62,27 @@ class Memory(Struct):
 class Cookies:
     """Reads and writes the cookie. Make one per process."""
 
-    def __init__(self, secret: str) -> None:
-        self._fernet = Fernet(base64.urlsafe_b64encode(hashlib.sha256(secret.encode()).digest()))
+    def __init__(self, secret: Renewed[str]) -> None:
+        self._secret = secret
 
     def read(self, request: web.Request, *, is_https: bool) -> Memory | None:
         """Return the content of the request's cookie. Returns None if it is missing, expired, or not ours."""
         sealed = request.cookies.get(_name(is_https), "").encode(errors="replace")
         try:
-            return msgspec.msgpack.decode(self._fernet.decrypt(sealed, KEPT_S), type=Memory)
+            return msgspec.msgpack.decode(_fernet(newest(self._secret)).decrypt(sealed, KEPT_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
 
     def write(self, response: web.StreamResponse, memory: Memory, *, is_https: bool) -> None:
         """Add the cookie to a response. It is `Lax`, because customers come back from their bank's site."""
-        sealed = self._fernet.encrypt(msgspec.msgpack.encode(memory)).decode()
+        sealed = _fernet(newest(self._secret)).encrypt(msgspec.msgpack.encode(memory)).decode()
         response.set_cookie(_name(is_https), sealed, max_age=KEPT_S, httponly=True, samesite="Lax", secure=is_https)
+
+
+@lru_cache(maxsize=1)
+def _fernet(secret: str) -> MultiFernet:
+    hashes = [hashlib.sha256(line.encode()).digest() for line in secret.splitlines()]
+    return MultiFernet([Fernet(base64.urlsafe_b64encode(each)) for each in hashes])
 
 
 def _name(is_https: bool) -> str:

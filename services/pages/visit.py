@@ -16,6 +16,7 @@ from msgspec import Struct
 from services.pages.backend import Refusal, Reply, Service, wrong_field
 from services.pages.cookie import Memory, SignedIn
 from services.pages.reader import Reader
+from services.private_files import Renewed
 from services.users.bodies import SessionBody
 from services.web.answers import NOTES, REQUEST_ID_HEADER
 from services.web.client_addresses import HEADER as FORWARDED_FOR
@@ -40,7 +41,7 @@ class Site(Struct, frozen=True, kw_only=True):
 
     users_url: str
     orders_url: str
-    secret: str
+    secret: Renewed[str]
     name: str = "kvstore shop"
     public_url: str = ""
     zone: tzinfo | None = None

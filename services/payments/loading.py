@@ -17,7 +17,7 @@ import aiohttp
 
 from services.payments.provider import Provider
 from services.payments.sandbox import SandboxProvider
-from services.private_files import secret
+from services.private_files import renewed_secret
 from services.web.serve import load_function
 
 OpenProvider = Callable[[aiohttp.ClientSession], Provider]
@@ -26,13 +26,17 @@ SANDBOX_URL: Final = "http://127.0.0.1:8003"
 
 
 class SandboxSecrets(NamedTuple):
-    api_key: str
-    webhook_secrets: tuple[str, ...]
+    """Each function returns what the secret is now."""
+
+    api_key: Callable[[], str]
+    webhook_secrets: Callable[[], list[str]]
 
 
 def sandbox_secrets() -> SandboxSecrets:
     """Return the secrets that the shop and the sandbox share. Raises `kvstore.StartupError`."""
-    return SandboxSecrets(secret("SANDBOX_PSP_API_KEY"), tuple(secret("SANDBOX_PSP_WEBHOOK_SECRETS").split()))
+    return SandboxSecrets(
+        renewed_secret("SANDBOX_PSP_API_KEY", str), renewed_secret("SANDBOX_PSP_WEBHOOK_SECRETS", str.split)
+    )
 
 
 def open_sandbox(session: aiohttp.ClientSession, url: str = SANDBOX_URL) -> SandboxProvider:

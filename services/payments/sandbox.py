@@ -43,6 +43,7 @@ from services.payments.provider import (
     WebhookEvent,
     is_request_key,
 )
+from services.private_files import Renewed, newest
 from services.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
@@ -127,19 +128,19 @@ class SandboxProvider:
         self,
         session: aiohttp.ClientSession,
         url: str,
-        api_key: str,
-        webhook_secrets: Sequence[str],
+        api_key: Renewed[str],
+        webhook_secrets: Renewed[Sequence[str]],
         *,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
         """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or an empty
         one."""
-        if not webhook_secrets or not all(webhook_secrets):
+        if not newest(webhook_secrets) or not all(newest(webhook_secrets)):
             raise ValueError("give at least one webhook secret, and no empty one")
         self._session = session
         self._url = url.rstrip("/")
-        self._headers = {"Authorization": f"Bearer {api_key}", "Accept-Encoding": "identity"}
-        self._secrets = [secret.encode() for secret in webhook_secrets]
+        self._api_key = api_key
+        self._secrets = webhook_secrets
         self._timeout = aiohttp.ClientTimeout(total=timeout_s, connect=min(timeout_s, CONNECT_TIMEOUT_S))
 
     # --- operations ---------------------------------------------------------------------------------------------------
@@ -179,7 +180,8 @@ class SandboxProvider:
     # --- webhooks -----------------------------------------------------------------------------------------------------
 
     def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> WebhookEvent | None:
-        signatures.check(headers.get(SIGNATURE_HEADER), self._secrets, body, now_s)
+        secrets = [secret.encode() for secret in newest(self._secrets)]
+        signatures.check(headers.get(SIGNATURE_HEADER), secrets, body, now_s)
         try:
             event = decode_strictly(_event_decoder, body)
         except msgspec.DecodeError as error:
@@ -230,7 +232,7 @@ class SandboxProvider:
         body: bytes | None = None,
     ) -> tuple[int, bytes]:
         """Send one request. Return the status and body of the answer. Raises `ProviderUnknown`."""
-        headers = dict(self._headers)
+        headers = {"Authorization": f"Bearer {newest(self._api_key)}", "Accept-Encoding": "identity"}
         if key:
             headers |= {"Idempotency-Key": key, "Content-Type": "application/json"}
         if traceparent is not None:

@@ -83,7 +83,7 @@ class ProviderControl:
         return [order for order, times in taken.items() if times > 1]
 
     async def _ask(self, method: str, path: str, body: Any = None) -> Any:
-        headers = {"Authorization": f"Bearer {sandbox_secrets().api_key}"}
+        headers = {"Authorization": f"Bearer {sandbox_secrets().api_key()}"}
         async with self._session.request(
             method, self.url + path, json=body, headers=headers, timeout=_TIMEOUT
         ) as answer:

@@ -280,15 +280,10 @@ class Shop:
             await self.answers(f"https://{machine.address}:{port}/readyz")
 
     async def rotate_key(self) -> None:
-        """Give the order service a new secret, restart it on one machine after the other, and end the old secret."""
-        old = self._key("orders").rename(self._key("old"))
+        """Give the order service a new secret, and end the old secret. Nothing is restarted."""
+        old = Path(shutil.copy(self._key("orders"), self._key("old")))
         made = msgspec.json.decode(await self.command("access", "rotate", "orders", "--output", "json"))
         self._write_key("orders", made["secret"])
-        for machine in self.shops:
-            service = self.programs[f"orders on {machine.name}"]
-            await service.stop()
-            service.start()
-            await self._are_ready(machine)
         await self.command("access", "rotate", "orders", "--finish")
         code = ""
         try:

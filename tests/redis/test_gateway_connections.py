@@ -54,7 +54,7 @@ async def test_only_a_connection_that_has_not_logged_in_makes_room(
 
 
 async def test_idle_tls_handshakes_do_not_take_all_descriptors(pki: Pki) -> None:
-    files = pki.files("n1")
+    files = pki.files("proxy")
     process = await asyncio.create_subprocess_exec(
         "sh", "-c", 'ulimit -n 256 && exec "$@"', "sh", sys.executable, "-m", "kvstore.cli.main", "redis",
         "--listen", "127.0.0.1:0", "--endpoints", "127.0.0.1:1", "--certificate", files.certificate,

@@ -23,7 +23,7 @@ async def answers(pki: Pki, host: str) -> dict[str, tuple[int, str]]:
     app = web.Application()
     app.router.add_get("/", scheme)
     runner = BoundedRunner(app)
-    serving = Serving(endpoints=None, host=host, port=0, certificate=pki.files("n1").certificate)
+    serving = Serving(endpoints=None, host=host, port=0, certificate=pki.files("proxy").certificate)
     serving.check()
     found = {}
     async with listening(runner, host, 0, serving=serving), aiohttp.ClientSession() as session:

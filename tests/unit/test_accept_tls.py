@@ -35,7 +35,7 @@ async def use(pki: Pki) -> None:
     runner = web.AppRunner(app)
     await runner.setup()
     assert runner.server is not None
-    accept = kvstore.accept_tls(runner.server, certificate=pki.files("n1").certificate)
+    accept = kvstore.accept_tls(runner.server, certificate=pki.files("proxy").certificate)
     listener = await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0)
     url = f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     trusted = ssl.create_default_context(cafile=pki.files().ca)

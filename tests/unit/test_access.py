@@ -192,3 +192,22 @@ async def test_a_write_stays_in_doubt_if_every_node_refuses_its_client_afterward
         cluster.nodes[0].script.append(apply_and_refuse)
         with pytest.raises(OutcomeUnknown, match="may have taken effect"):
             await kv.put(b"a", b"")
+
+
+async def test_a_client_takes_up_the_new_secret_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("system.certificates", "client.pool"):
+        monkeypatch.setattr(f"kvstore.{module}.LOOK_S", 0.02, raising=False)
+    file = tmp_path / "key"
+    file.touch(0o600)
+    file.write_text(f"ops:{SECRET}")
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        door = cluster.node.door
+        assert door is not None
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={file}", timeout_s=PATIENCE_S) as kv:
+            secret = await kv.access_rotate("ops", overlap_s=3600)
+            before = door.accepted
+            file.write_text(secret)
+            await until(lambda: not door.stats().connections or door.accepted > before)
+            file.write_text("half writ")  # the last good one stays
+            await kv.access_end_secret("ops", (await kv.access_list())[0].secrets[0].number)
+            await kv.put(b"a", b"1")

@@ -50,6 +50,13 @@ def test_an_error_does_not_repeat_a_secret(text: str) -> None:
     assert "hush" not in str(caught.value)
 
 
+def key_of(url: str) -> Credentials:
+    """Return the access key in a URL, without the file that it comes from."""
+    found = parse_cluster(url).credentials
+    assert found is not None
+    return Credentials(found.name, found.newest_secret, found.stays_here)
+
+
 def test_the_url_in_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable, port in zip(VARIABLES, (1, 2), strict=True):
         monkeypatch.setenv(variable, f"127.0.0.1:{port}")
@@ -70,10 +77,10 @@ def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text(f"{SECRET}\n")
     file.chmod(0o600)
-    assert parse_cluster(f"kvstore://shop@10.0.0.1:7421?secret_file={file}").credentials == cluster.credentials
+    assert key_of(f"kvstore://shop@10.0.0.1:7421?secret_file={file}") == cluster.credentials
     file.write_text(f"shop:{SECRET}\n")
     for url in (f"kvstore://10.0.0.1:7421?secret_file={file}", f"kvstore://shop@10.0.0.1:7421?secret_file={file}"):
-        assert parse_cluster(url).credentials == cluster.credentials
+        assert key_of(url) == cluster.credentials
     with pytest.raises(ValueError, match="another access key"):
         parse_cluster(f"kvstore://mail@10.0.0.1:7421?secret_file={file}")
     file.write_text(f"KVSTORE_URL=kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421\n")
@@ -137,5 +144,4 @@ def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "secret").touch(0o600)
     (tmp_path / "secret").write_text(SECRET)
-    cluster = parse_cluster("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret")
-    assert cluster.credentials == Credentials("shop", SECRET)
+    assert key_of("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret") == Credentials("shop", SECRET)

@@ -41,7 +41,7 @@ KVSTORE = {
     "gateway": GROUND | {"system", "redis", "client"},
     "embedded": GROUND | {"system", "state", "raft", "server", "client"},
     "cli": GROUND | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
-    "": GROUND | {"client", "embedded", "system.https"},
+    "": GROUND | {"client", "embedded", "system.certificates", "system.https"},
 }
 SHARED = {"problems", "private_files", "strict_json", "store", "web"}
 # Records and states are data. So a room may read those of a room above it.

@@ -304,8 +304,8 @@ def test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_
         answers: list[codec.ServerFrame] = []
         for made_s in (99, 100):
             client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", made_s=made_s))
-            write = codec.Write(made_s, 0, 0, 0, msgspec.Raw(codec.encode_request(model.Put(b"a", b"1"))))
-            cluster.nodes["n2"].handle(codec.Relayed(made_s, "", write), answers.append, cast(Any, client))
+            write = codec.Write(made_s, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
+            cluster.nodes["n2"].handle(codec.Relayed(write), answers.append, cast(Any, client))
         cluster.until(lambda: len(answers) == 2)
         assert [type(answer) for answer in answers] == [codec.Failure, codec.Answer]
         assert cluster.nodes["n1"].machine.revision == 1

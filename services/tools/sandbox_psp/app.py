@@ -36,6 +36,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
+from services.private_files import Renewed, newest
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.bodies import json_answer
 from services.tools.sandbox_psp.books import Books
@@ -55,7 +56,12 @@ log = structlog.get_logger("sandbox_psp")
 
 
 def create_app(
-    books: Books, failures: Failures, acquirer: Acquirer, webhooks: Webhooks | None, api_key: str, public_url: str = ""
+    books: Books,
+    failures: Failures,
+    acquirer: Acquirer,
+    webhooks: Webhooks | None,
+    api_key: Renewed[str],
+    public_url: str = "",
 ) -> web.Application:
     """Make the application. The caller closes its parts. `public_url` is the address for customers, if it differs from
     the one for requests."""
@@ -94,17 +100,16 @@ def create_app(
     return app
 
 
-def _frame(books: Books, api_key: str) -> Middleware:
+def _frame(books: Books, api_key: Renewed[str]) -> Middleware:
     """Make the middleware. It checks the API key, and turns errors into bodies. Before it answers, it waits until the
     journal is on the disk."""
-    expected = f"Bearer {api_key}".encode()
 
     @web.middleware
     async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             if not request.path.startswith(_WITHOUT_KEY):
                 given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-                if not hmac.compare_digest(given, expected):
+                if not hmac.compare_digest(given, f"Bearer {newest(api_key)}".encode()):
                     raise Refusal(401, "unauthorised", "Send Authorization: Bearer with the API key")
             try:
                 return await handler(request)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from services.payments.loading import sandbox_secrets
+from services.private_files import Renewed
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.app import create_app
 from services.tools.sandbox_psp.books import Books
@@ -43,9 +44,9 @@ class Options(Struct, frozen=True, kw_only=True):
     host: str = "127.0.0.1"
     port: int = 0
     insecure: bool = False
-    api_key: str
+    api_key: Renewed[str]
     webhook_url: str = ""
-    webhook_secrets: tuple[str, ...]
+    webhook_secrets: Renewed[Sequence[str]]
     public_url: str = ""
     settings: Settings = Settings()
 

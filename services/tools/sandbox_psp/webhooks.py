@@ -17,6 +17,7 @@ from typing import Final
 
 import aiohttp
 
+from services.private_files import Renewed, newest
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.failures import Failure, Failures, plan_of
 from services.tools.sandbox_psp.records import Change, Event, encode
@@ -37,13 +38,18 @@ class Webhooks:
     """Delivers the events of `books` to `url`. Use it from one event loop only."""
 
     def __init__(
-        self, books: Books, failures: Failures, session: aiohttp.ClientSession, url: str, secrets: Sequence[str]
+        self,
+        books: Books,
+        failures: Failures,
+        session: aiohttp.ClientSession,
+        url: str,
+        secrets: Renewed[Sequence[str]],
     ) -> None:
         self._books = books
         self._failures = failures
         self._session = session
         self._url = url
-        self._secrets = [secret.encode() for secret in secrets]
+        self._secrets = secrets
         self._tasks: set[asyncio.Task[None]] = set()
         self._at_once = asyncio.Semaphore(AT_ONCE_MAX)
         self._held: set[asyncio.Event] = set()  # events that wait until another one was delivered
@@ -122,7 +128,7 @@ class Webhooks:
     async def _post(self, event: Event, body: bytes) -> bool:
         headers = {
             "Content-Type": "application/json",
-            HEADER: signature(self._secrets, body, time.time()),
+            HEADER: signature([secret.encode() for secret in newest(self._secrets)], body, time.time()),
             "Sandbox-Event": event.id,
         }
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
