@@ -367,8 +367,8 @@ class ListAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class RevokeCertificates(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=48):
-    """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970. Those that are
-    revoked already stay so. With 0, none of this name is revoked any more."""
+    """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970. Revoked
+    certificates stay revoked. With 0, none of this name is revoked any more."""
 
     name: str
     before_s: int

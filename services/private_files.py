@@ -20,7 +20,7 @@ import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar, cast
+from typing import BinaryIO, Final, TypeAlias, TypeVar, cast
 from urllib.parse import quote
 
 import structlog
@@ -28,7 +28,7 @@ import structlog
 import kvstore
 
 T = TypeVar("T")
-Renewed = T | Callable[[], T]
+Renewed: TypeAlias = Callable[[], T] | T
 """A secret, or a function that returns what it is now. `newest` takes both."""
 
 SECRETS: Final = Path("data/secrets")
@@ -102,7 +102,7 @@ def renewed_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
 
 def newest(given: Renewed[T]) -> T:
     """Return what a secret is now."""
-    return cast(T, given()) if callable(given) else given
+    return given() if callable(given) else given
 
 
 def _secret_in(path: Path, read: Callable[[Path], str]) -> str:

@@ -4,8 +4,7 @@
 #     curl --insecure https://localhost:8443/v1/products
 #
 # This is for tests and for a look at how the parts fit together. One machine is not a safe place for three replicas:
-# docs/deploy.md tells how to use three. All containers also share the certificates, with the key of the CA. So somebody
-# who has taken over one program could use the keys of all.
+# docs/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key.
 name: shop
 
 # All processes of the store and the shop.
@@ -43,8 +42,6 @@ x-service: &service
   <<: *process
   depends_on:
     certs: {condition: service_completed_successfully}
-  # The first process that needs a secret of the provider writes it here, and the others read it.
-  volumes: ["certs:/certs:ro", "shop:/data"]
 
 services:
   # Makes the certificates at the first start.
@@ -58,11 +55,16 @@ services:
       - -ec
       - |
         test -e /certs/ca.pem || kvstore certs init --certs /certs
-        for node in n1 n2 n3 proxy; do
+        for node in n1 n2 n3; do
           test -e /certs/$$node.pem || kvstore certs node $$node --address $$node --certs /certs
         done
         for name in admin users orders worker; do
           test -e /certs/$$name.pem || kvstore certs client $$name --certs /certs
+        done
+        test -e /certs/proxy.pem || kvstore certs server proxy --address localhost --certs /certs
+        for name in n1 n2 n3 admin users orders worker proxy; do
+          mkdir -p /certs/for/$$name
+          cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
         done
 
   # Gives each program an access key, which its certificate proves. Until the store is ready, this fails and starts again.
@@ -73,7 +75,8 @@ services:
       certs: {condition: service_completed_successfully}
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/admin.pem
-    volumes: ["certs:/certs:ro"]
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/admin}}
     command:
       - sh
       - -c
@@ -84,18 +87,27 @@ services:
   n1:
     <<: *node
     hostname: n1
-    volumes: ["certs:/certs:ro", "n1:/data"]
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/n1}}
+      - n1:/data
   n2:
     <<: *node
     hostname: n2
-    volumes: ["certs:/certs:ro", "n2:/data"]
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/n2}}
+      - n2:/data
   n3:
     <<: *node
     hostname: n3
-    volumes: ["certs:/certs:ro", "n3:/data"]
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/n3}}
+      - n3:/data
 
   users:
     <<: *service
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/users}}
+      - shop:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
     networks:
@@ -106,6 +118,9 @@ services:
       interval: 10s
   orders:
     <<: *service
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/orders}}
+      - shop:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
       SANDBOX_PSP_URL: http://psp:8003
@@ -117,6 +132,9 @@ services:
       interval: 10s
   worker:
     <<: *service
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/worker}}
+      - shop:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/worker.pem
       SANDBOX_PSP_URL: http://psp:8003
@@ -126,6 +144,7 @@ services:
       interval: 10s
   psp:
     <<: *service
+    volumes: ["shop:/data"]
     command: >
       python -m services sandbox-psp --host 0.0.0.0 --insecure --data-dir /data/sandbox-psp
       --webhook-url http://orders:8002/v1/webhooks/sandbox
@@ -148,7 +167,7 @@ services:
     networks:
       default: {ipv4_address: 172.30.74.2}
     volumes:
-      - certs:/etc/nginx/certs:ro
+      - {type: volume, source: certs, target: /etc/nginx/certs, read_only: true, volume: {subpath: for/proxy}}
       - ../nginx/shop.conf:/etc/nginx/conf.d/default.conf:ro
       - ./services.conf:/etc/nginx/conf.d/services.conf:ro
 
@@ -162,4 +181,5 @@ volumes:
   n1:
   n2:
   n3:
+  # The first process that needs a secret of the provider writes it here, and the others read it.
   shop:

@@ -73,7 +73,7 @@ spec:
             - -c
             - |
               case " $JOIN " in
-                *" $NAME "*) start="join --endpoints kvstore-0.kvstore:7421,kvstore-1.kvstore:7421,kvstore-2.kvstore:7421" ;;
+                *" $NAME "*) start="join" ;;
                 *) start="serve --peers $PEERS" ;;
               esac
               exec kvstore $start --name "$NAME" --data-dir /data/node --certs /certs \
@@ -85,6 +85,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: JOIN
               valueFrom: {configMapKeyRef: {name: kvstore, key: JOIN}}
+            # The URL of an admin key, only while a node joins.
+            - name: KVSTORE_URL
+              valueFrom: {secretKeyRef: {name: kvstore-join, key: url, optional: true}}
             # The first three nodes. This stays as it is when others join.
             - name: PEERS
               value: "kvstore-0=kvstore-0.kvstore:7411/kvstore-0.kvstore:7421,\

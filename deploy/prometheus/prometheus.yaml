@@ -9,7 +9,7 @@ scrape_configs:
   - job_name: kvstore
     scheme: https
     # Every certificate of a node also has the name kvstore.
-    tls_config: &tls
+    tls_config:
       server_name: kvstore
       ca_file: certs/ca.pem
       cert_file: certs/prometheus.pem
@@ -20,7 +20,11 @@ scrape_configs:
   # Through ../nginx/metrics.conf.
   - job_name: shop
     scheme: https
-    tls_config: *tls
+    tls_config:
+      server_name: metrics
+      ca_file: certs/ca.pem
+      cert_file: certs/prometheus.pem
+      key_file: certs/prometheus.key
     static_configs:
       - targets: &machines ["10.0.0.1:7442", "10.0.0.2:7442", "10.0.0.3:7442"]
         labels: {service: users, __metrics_path__: /users}

@@ -342,7 +342,8 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     The node first copies the data, without a vote. When it has caught up, it gets its vote. If you interrupt the
     command, run it again. Later, start the node with `kvstore serve`, without --peers.
 
-    The data directory must be new or empty, or belong to this node.
+    The data directory must be new or empty, or belong to this node. If the cluster has certificates or access keys, the
+    URL must prove an admin. The certificate of the node does not.
     """
     from kvstore.cli import join as joining
 

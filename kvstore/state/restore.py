@@ -1,8 +1,10 @@
 """Makes a new state from a backup. It has the backup's records and leases, but no history and no sessions.
 
 It also has the backup's access keys and revoked certificates. So it is never more open than the old store was, and
-programs go on with the keys that they have. What has ended since the backup is valid again, until somebody ends it
-again. The leases belong to no access key any more: only an admin key can use them.
+programs go on with the keys that they have. A key, secret or certificate that has ended since the backup is valid
+again, until somebody ends it again.
+
+The leases belong to no access key any more: only an admin key can use them.
 
 Its revisions and its log begin `RESTORED_AHEAD` above the backup's revision. The old store may have gone on after the
 backup, and its clients remember revisions, leases, sessions and fencing tokens of that time. The restored store must

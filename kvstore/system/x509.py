@@ -1,4 +1,4 @@
-"""What a certificate says: its name, what it is for, and how long it is valid.
+"""Reads a certificate: its name, what it is for, and how long it is valid.
 
 | purpose | extended key usage | may |
 |---|---|---|

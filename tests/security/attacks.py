@@ -28,6 +28,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "unit/test_node_certificates.py::test_all_others_are_told_at_once_what_is_wrong",
     ),
     "false-node": ("unit/test_transport_certificates.py::test_a_node_cannot_pretend_to_be_another",),
+    "wrong-purpose": (
+        "unit/test_trust.py::test_only_the_certificate_of_a_client_opens_the_port_for_clients",
+        "unit/test_trust.py::test_a_client_does_not_take_a_server_for_a_node",
+        "unit/test_trust.py::test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node",
+    ),
     "false-sender": ("unit/test_relay.py::test_nobody_gets_around_the_access_keys_at_the_port_for_nodes",),
     "flood": (
         "security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
@@ -122,6 +127,23 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "unit/test_access.py::test_watches_and_connections_end_with_their_right",
         "unit/test_access.py::test_a_secret_is_replaced_while_its_programs_go_on",
         "unit/test_state_access.py::test_a_removed_key_is_unknown_and_its_number_never_comes_back",
+    ),
+    "revoked-certificate": (
+        "unit/test_trust.py::test_revoked_certificates_end_at_once_and_stay_revoked",
+        "unit/test_trust.py::test_older_certificates_are_revoked_and_nobody_locks_themselves_out",
+        "unit/test_trust.py::test_a_revoked_node_is_cut_off_in_both_directions",
+        "unit/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
+    ),
+    "old-connection": (
+        "unit/test_trust.py::test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed",
+        "unit/test_trust.py::test_a_client_leaves_a_node_whose_ca_it_trusts_no_more",
+        "unit/test_trust.py::test_a_connection_ends_when_its_certificate_or_ca_expires",
+        "unit/test_trust.py::test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed",
+    ),
+    "old-subscriber": ("redis/test_ended_rights.py",),
+    "replaced-file": (
+        "services/test_renewed_secrets.py",
+        "unit/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",
     ),
     "shown-secret": (
         "unit/test_client_url.py::test_an_error_does_not_repeat_a_secret",

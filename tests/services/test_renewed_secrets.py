@@ -14,11 +14,12 @@ from services.apps.pages import checked_site
 from services.pages.cookie import Cookies, Memory
 from services.payments import signatures
 from services.payments.loading import open_sandbox
-from services.payments.provider import Authorise, InvalidWebhook, ProviderUnknown
+from services.payments.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
 from services.payments.sandbox import SIGNATURE_HEADER
 from services.private_files import secret_file
 
 OLD, NEW = "o" * 32, "n" * 32
+KEY = request_key(1, 1, Operation.AUTHORISE)
 NAMES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS", "PAGES_SECRET")
 
 
@@ -54,7 +55,7 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
         for name in NAMES:
             write(name, NEW)
         with pytest.raises(ProviderUnknown):
-            await provider.authorise(Authorise(key="k", amount=1, currency="EUR", token="t", reference="r"))
+            await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
         assert shown == [f"Bearer {NEW}"]
         now_s = time.time()
         provider.verify({SIGNATURE_HEADER: signatures.sign([NEW.encode()], body, now_s)}, body, now_s)
