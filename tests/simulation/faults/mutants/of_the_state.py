@@ -53,8 +53,8 @@ def log_is_dropped_before_the_flush(patches: Patches) -> None:
         StateFlush,
         "step",
         (
-            "        self.running = True\n",
-            "        self.running = True\n        self._wal.drop_before(machine.applied_index, 0)\n",
+            "        self._env.scheduler.run_in_thread(",
+            "        self._wal.drop_before(machine.applied_index, 0)\n        self._env.scheduler.run_in_thread(",
         ),
     )
 
