@@ -34,7 +34,7 @@ from kvstore.work import TooMuchWork
 _EVAL = {b"EVAL": False, b"EVAL_RO": True}
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
-_TOO_LARGE = "ERR the reply is too large; ask for less at a time"
+_TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
 
 _log = logging.getLogger("kvstore")
 

@@ -1,7 +1,7 @@
 """Runs reads that need more than one slice (`kvstore/work.py`), beside all other requests.
 
-One long read runs at a time, so that only one takes memory. It gets one slice in each turn of the loop. Connections
-take turns, so a client that sends thousands of long reads mostly delays itself.
+One long read runs at a time, so that only one takes memory. It gets one slice in each turn of the loop. Access keys
+take turns, and so do the connections of each. So a client that sends thousands of long reads mostly delays itself.
 
 A read changes nothing. So if it turns out to be long while another one runs, it is dropped, and begins again later.
 """
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvstore import work
 from kvstore.errors import KvError, Refused, Unavailable
+from kvstore.shares import ADMINS
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 from kvstore.work import Slices, TooMuchWork
@@ -28,6 +29,7 @@ class Job(NamedTuple):
     run: Callable[[], object]
     fail: Callable[[KvError], None]
     is_scan: bool = False
+    caller: int = ADMINS
 
 
 class LongReads:
@@ -78,10 +80,12 @@ class LongReads:
             if not self._running.is_paused:
                 self._has_begun = False
                 self.waiting -= 1
-                line.popleft()
+                caller = line.popleft().caller
                 del self._lines[connection]
                 if line:
                     self._lines[connection] = line
+                if caller != ADMINS:  # a key with many connections gets no more turns than others
+                    self._lines = dict(sorted(self._lines.items(), key=lambda item: item[1][0].caller == caller))
             if self._lines:
                 self._env.scheduler.call_soon(self._turn)
 

@@ -9,8 +9,8 @@ Rules
 - Every buffer is bounded. A connection is not read while it has `IN_FLIGHT_MAX` requests or `IN_FLIGHT_BYTES_MAX`
   without an answer, while its answers pile up, or while the node is under pressure. It is closed if it leaves
   `UNREAD_BYTES_MAX` unread, or reads nothing for `STUCK_S`.
-- The number of connections is bounded, so that some descriptors are left for the log and the peers. At the limit, the
-  oldest connection without a `Hello` is closed for a new one. If all have sent it, the new one is refused.
+- The number of connections is bounded, so that some descriptors are left for the log and the peers. At the limit, an
+  old connection without a `Hello` is closed for a new one. If all have sent it, the new one is refused.
 - Each access key has a share of the connections, and of the memory for their buffers (`kvstore/shares.py`). A
   connection is refused if its key has too many. It is closed if its buffers grow beyond the share.
 - With a rate limit, requests beyond the rate are read and wait here (`Throttle`). So signs of life can overtake them,
@@ -28,6 +28,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Protocol, cast
 
 from msgspec import Struct
@@ -42,7 +43,7 @@ from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log, Timer
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.tls import listen
+from kvstore.system.tls import listen, oldest_of_busiest_host
 from kvstore.system.x509 import Certificate
 
 # An idle connection takes about 50 KiB. There are fewer if the process may open fewer files (`descriptors.py`).
@@ -62,6 +63,8 @@ HELLO_S = 10.0
 _HELLO_BYTES_MAX = 4 * 1024
 # TLS handshakes have room for as many connections as are missing at the limit. This many are always allowed.
 _HANDSHAKES_MIN = 16
+# At the limit, one of this many oldest connections without a Hello makes room. So a flood mostly pushes out its own.
+_CANDIDATES = 64
 _SWEEP_S = 1.0
 # How long a door that closes waits until its clients have read their last answers.
 _LINGER_S = 1.0
@@ -247,7 +250,7 @@ class NativeDoor:
             self.refused_full += 1
             if not self._strangers:
                 return Unavailable(f"{most} connections are open here; use another node", code="overloaded")
-            oldest = next(iter(self._strangers))
+            oldest = oldest_of_busiest_host({one: one.peer for one in islice(self._strangers, _CANDIDATES)})
             self.lost(oldest)
             oldest.abort()
         self._strangers[connection] = None
@@ -318,7 +321,6 @@ class _Connection(asyncio.Protocol):
         "_in_flight_bytes",
         "_out",
         "_out_bytes",
-        "_peer",
         "_postponed",
         "_progress_at",
         "_reader",
@@ -333,6 +335,7 @@ class _Connection(asyncio.Protocol):
         "caller",
         "certificate",
         "is_plain",
+        "peer",
     )
 
     def __init__(self, door: NativeDoor) -> None:
@@ -343,7 +346,7 @@ class _Connection(asyncio.Protocol):
         self._greeted = False
         self._closing = False
         self._reading = True
-        self._peer = ""
+        self.peer = ""
         self.certificate: Certificate | None = None
         self.is_plain = False
         self._in_flight = 0
@@ -368,7 +371,7 @@ class _Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=CONGESTED_BYTES)
         address = transport.get_extra_info("peername")
-        self._peer = f"{address[0]}:{address[1]}" if address else ""
+        self.peer = f"{address[0]}:{address[1]}" if address else ""
         self.certificate = transport.get_extra_info("certificate")
         self.is_plain = transport.get_extra_info("sslcontext") is None
         refused = self._door.opened(self)
@@ -684,7 +687,7 @@ class _Connection(asyncio.Protocol):
         more, self._held_bytes = held - self._held_bytes, held
         buffers = self._door.buffers
         if more > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, more):
-            self._door.closed_for_slowness(self._peer, "its access key has used its share of the memory for buffers")
+            self._door.closed_for_slowness(self.peer, "its access key has used its share of the memory for buffers")
             self._closing = True
             self._door.call_soon(self.abort)
         buffers.add(self.caller, more)
@@ -721,7 +724,7 @@ class _Connection(asyncio.Protocol):
 
     def _refuse(self, error: Refused) -> None:
         """Tell the client what was wrong with its frame, and close the connection."""
-        self._door.closed_for_junk(self._peer, error)
+        self._door.closed_for_junk(self.peer, error)
         self._fail(error.code, error.message)
 
     def _fail(self, code: str, message: str) -> None:
@@ -729,7 +732,7 @@ class _Connection(asyncio.Protocol):
         self.finish()
 
     def _close_slow(self, why: str) -> None:
-        self._door.closed_for_slowness(self._peer, why)
+        self._door.closed_for_slowness(self.peer, why)
         self._closing = True
         self.abort()
 

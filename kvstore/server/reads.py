@@ -232,7 +232,8 @@ class Reads:
         if (type(request) is model.Range and request.end is None) or type(request) in _SHORT:
             return self._answer(read)
         self._usage.add(read.caller)
-        self.long.run(read.connection, Job(partial(self._run_long, read), partial(self._fail_long, read)))
+        job = Job(partial(self._run_long, read), partial(self._fail_long, read), caller=read.caller)
+        self.long.run(read.connection, job)
         return 0
 
     def _run_long(self, read: Waiting) -> None:

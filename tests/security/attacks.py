@@ -43,7 +43,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
         "unit/test_raft_parts.py::test_strangers_cannot_fill_the_memory",
     ),
-    "used-up-pools": ("unit/test_shares.py",),
+    "used-up-pools": ("unit/test_shares.py", "unit/test_relay.py::test_an_access_key_has_a_share_of_the_stream"),
     "endless-script": ("redis/test_sandbox.py",),
     "greedy-redis-client": (
         "redis/test_gateway_shares.py::test_a_stranger_gets_next_to_no_memory",

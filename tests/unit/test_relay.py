@@ -377,3 +377,23 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     assert node._relay._upstreams
     cluster.do(kv.close())  # otherwise it renews its session now and then
     cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_LOOKS * relay_module.LOOK_S)
+
+
+def test_an_access_key_has_a_share_of_the_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    ops = cluster.client("n1")
+    cluster.do(ops.access_add(model.ANYBODY, admin=True))
+    cluster.do(ops.access_add("ops", admin=True))
+    cluster.do(ops.access_change(model.ANYBODY, write=[b""], admin=False))
+    monkeypatch.setattr(relay_module, "UNANSWERED_BYTES_MAX", 16_500)
+    kv, node = cluster.client("n2"), cluster.nodes["n2"]
+    most = 0
+
+    async def write_all() -> None:
+        await asyncio.gather(*(kv.put(b"%d" % number, bytes(1000)) for number in range(20)))
+
+    writing = cluster.loop.create_task(write_all())
+    while not writing.done():
+        cluster.time.advance(0.001)
+        most = max(most, node.queues()["relayed"])
+    writing.result()
+    assert most == 7

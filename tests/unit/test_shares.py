@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 from msgspec import Raw
@@ -12,12 +14,15 @@ from msgspec import Raw
 from kvstore import codec, model
 from kvstore.model import GrantLease, OpenSession, Put, Range, RemoveAccess
 from kvstore.server import native, reads, screening, watch
+from kvstore.server.long_reads import Job, LongReads
 from kvstore.shares import ADMINS, Usage
 from kvstore.state import leases, sessions
 from kvstore.state.access import NODE
+from kvstore.work import SLICE_US, pace
 from tests.patience import until
 from tests.state_model import Call, code_of
 from tests.unit import test_native
+from tests.unit.server_fakes import World, virtual_environment
 from tests.unit.test_access import ALL, served
 from tests.unit.test_state_access import Setup
 from tests.unit.watch_hub_setup import Asker
@@ -184,3 +189,17 @@ def test_the_buffers_of_connections_have_shares(monkeypatch: pytest.MonkeyPatch)
             setup.world.advance(0.1)
         kept.append(sum(not caller.lost for caller in callers))
     assert kept == [7, 3, 10]
+
+
+def test_a_key_with_many_connections_gets_no_more_long_reads_than_others() -> None:
+    world, done = World(), list[int]()
+    long_reads = LongReads(virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)))
+
+    def read(caller: int) -> None:
+        pace(2 * SLICE_US)
+        done.append(caller)
+
+    for caller in (2, 2, 2, 2, 3):
+        long_reads.run(object(), Job(partial(read, caller), pytest.fail, caller=caller))  # type: ignore[arg-type]
+    world.turn()
+    assert done == [2, 3, 2, 2, 2]
