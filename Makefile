@@ -7,12 +7,13 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "make run         start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
 	@echo "make check       lint, types, and the tests nearest to your change: an answer in under a minute"
 	@echo "make test        lint, types and all tests"
+	@echo "make test-long   the same with more seeds, kills and losses of power"
 	@echo "make test-slow   the same while other work takes three quarters of the machine: no test may race the clock"
 	@echo "make lint        ruff, mypy, and the wording of comments and pages"
 	@echo "make docs        a website of all pages, with search and a reference of the Python API, in build/site"
@@ -88,11 +89,19 @@ check: lint
 # once than cores. Clusters of processes and the simulation need more of the processor. So they come last, three at a time.
 # If tests/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
-test: lint
+test: $(VENV)/installed-to-test
+	@$(MAKE) --no-print-directory -j 2 lint collect
 	@echo "pytest, four at a time: what is quick, and the pages in a browser"
 	@$(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
 	@echo "pytest, three at a time: clusters and simulation"
 	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
+
+# mypy needs only one core. Meanwhile the other one compiles the tests, which each worker of pytest would do by itself.
+collect: $(VENV)/installed-to-test
+	@$(BIN)/python -m pytest --collect-only -qq > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
+
+test-long:
+	@LONG_TESTS=1 $(MAKE) --no-print-directory test
 
 test-slow: $(VENV)/installed-to-test
 	@echo "make test, beside work that takes three quarters of every core"

@@ -30,9 +30,10 @@ from kvstore.server.node import ServerOptions
 from tests.cluster.harness import free_ports, until
 from tests.cluster.histories import Ledger, everything, write
 from tests.cluster.power_loss_node import Disk, Report, StartEmbedded, StartNode, Zygote
+from tests.length import length
 from tests.patience import PATIENCE_S
 
-ROUNDS = 20
+ROUNDS = length(short=10, long=20)
 CONTROL_ROUNDS = 3
 CLIENTS = 3
 WRITERS_PER_CLIENT = 4

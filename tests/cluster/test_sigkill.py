@@ -1,4 +1,4 @@
-"""Ninety seconds of SIGKILL: a cluster of three loses one node after the other, mostly the leader, under full load.
+"""SIGKILL for a while: a cluster of three loses one node after the other, mostly the leader, under full load.
 
 During that time, a linearizable read through any node must include everything that was acknowledged before it
 began. At the end, every acknowledged write is there, nothing took effect twice (see `histories.py`), and all three
@@ -25,13 +25,14 @@ import kvstore
 from kvstore import Client, NodeStatus, OutcomeUnknown, Range, RangeResult, Unavailable, codec
 from tests.cluster.harness import ClusterProcesses
 from tests.cluster.histories import Ledger, everything, write
+from tests.length import length
 
 SEED = 20_261_122
-LASTS_S = 90.0
-KILLS_MIN = 30
+LASTS_S = length(short=30, long=90)
+KILLS_MIN = length(short=12, long=30)
 CLIENTS = 8
 WRITERS_PER_CLIENT = 4
-# Forty kills if the cluster recovers fast. Otherwise the campaign goes on until there are enough.
+# A kill every two seconds if the cluster recovers fast. Otherwise the campaign goes on until there are enough.
 BETWEEN_KILLS_S = (1.4, 2.8)
 RESTART_AFTER_S = (0.2, 1.2)
 # Longer than any outage here, so that nearly every write is repeated until it is acknowledged. Shorter than the

@@ -19,12 +19,12 @@ from services.pages.visit import Site
 from services.users.service import create_staff
 from services.web.tokens import Role
 from tests.pages.visitor import Visitor
-from tests.services.conftest import attacked, store
+from tests.services.conftest import attacked, cheap_hashes, store
 from tests.services.paid_shop import PaidShop
 from tests.services.programs import as_program
 from tests.services.shop import PASSWORD
 
-__all__ = ["attacked", "store"]
+__all__ = ["attacked", "cheap_hashes", "store"]
 SECRET = "a secret that only the tests of the pages have"
 
 

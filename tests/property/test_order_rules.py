@@ -13,14 +13,15 @@ from services.orders import fulfilment_rules, payment_rules
 from services.orders.draft import Draft
 from services.orders.records import CaptureMode, LineItem
 from services.orders.states import OrderState
+from tests.length import length
 from tests.property.order_rules import ADDRESS, OrderRules
 
 
-def run_rules() -> None:
+def run_rules(examples: int = 150) -> None:
     run_state_machine_as_test(
         OrderRules,
         settings=settings(
-            max_examples=150,
+            max_examples=examples,
             stateful_step_count=40,
             deadline=None,
             suppress_health_check=list(HealthCheck),
@@ -29,7 +30,7 @@ def run_rules() -> None:
 
 
 def test_the_rules_of_orders() -> None:
-    run_rules()
+    run_rules(length(short=75, long=150))
 
 
 def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:

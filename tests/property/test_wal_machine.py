@@ -18,6 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from kvstore.raft.log.wal import Wal
 from tests.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing, keep_prefix, keep_random
+from tests.length import length
 
 DIRECTORY = "data/wal"
 
@@ -256,6 +257,9 @@ class WalMachine(RuleBasedStateMachine):
 
 
 WalMachine.TestCase.settings = settings(
-    max_examples=150, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=length(short=75, long=150),
+    stateful_step_count=40,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )
 TestWalMachine = WalMachine.TestCase

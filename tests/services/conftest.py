@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+from argon2 import PasswordHasher
 
 import kvstore
 from tests.cluster.harness import ClusterProcesses
@@ -23,7 +25,15 @@ def attacked(request: pytest.FixtureRequest) -> ClusterProcesses | None:
 
 
 @pytest.fixture
-async def store(attacked: ClusterProcesses | None, tmp_path: Path) -> AsyncIterator[kvstore.Client]:
+def cheap_hashes() -> Iterator[None]:
+    """Passwords get the cheapest argon2id, which saves 25 ms each. A file about the hashes replaces this fixture."""
+    cheapest = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
+    with patch("services.users.passwords.PasswordHasher", return_value=cheapest):
+        yield
+
+
+@pytest.fixture
+async def store(attacked: ClusterProcesses | None, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
     """An empty store in this process, or an empty cluster."""
     if attacked is not None:
         async with attacked.client() as client:

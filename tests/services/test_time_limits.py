@@ -25,6 +25,11 @@ from services.web.tokens import TOKEN_TTL_S, Caller, Role, Tokens
 OFFICE = "192.0.2.1"
 
 
+@pytest.fixture
+def cheap_hashes() -> None:
+    """These tests use the real hashes."""
+
+
 class Clock:
     now_s = 1000.0
 

@@ -26,6 +26,11 @@ from tests.services.shop import PASSWORD, Shop, problem
 ADA = {"email": "Ada@Example.com", "password": PASSWORD, "name": "Ada", "age": 36}
 
 
+@pytest.fixture
+def cheap_hashes() -> None:
+    """These tests use the real hashes."""
+
+
 # --- registering ------------------------------------------------------------------------------------------------------
 
 

@@ -10,19 +10,22 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import msgspec
 import pytest
 
-from tests.simulation.faults.nemesis import FAULTS
+from tests.length import length
+from tests.simulation.faults.nemesis import FAULTS, KINDS_MIN
 from tests.simulation.report.campaign import nodes_of
 from tests.simulation.report.outcome import Options
 from tests.simulation.report.terminal import ROWS
 
 ROOT = Path(__file__).parents[2]
-# About a minute of work on two quiet cores. Together, the seeds have every kind of fault.
-RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 25)]
+RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=6, long=24))]
+# If something has not happened in these runs, more follow, two at a time. It counts as impossible after this seed.
+SEED_MAX = 40
 
 _CAMPAIGN = """
 import os, sys
@@ -74,25 +77,44 @@ def result_of(process: subprocess.Popen[bytes]) -> dict[str, Any]:
     return result
 
 
+def missing_in(reports: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
+    """Return the kinds of fault, and the other things that a campaign counts, that have not happened."""
+    totals = [report["total"] for report in reports]
+    faults = [kind for kind in FAULTS if not any(total["faults"].get(kind) for total in totals)]
+    return faults, [called for name, called in ROWS if not any(total[name] for total in totals)]
+
+
 @pytest.fixture(scope="module")
-def report() -> dict[str, Any]:
-    return result_of(start(_CAMPAIGN, RUNS))
+def reports() -> list[dict[str, Any]]:
+    """The report of `RUNS`, and those of further runs. These have few kinds of fault besides the missing ones."""
+    found = [result_of(start(_CAMPAIGN, RUNS))]
+    for first in range(len(RUNS) + 1, SEED_MAX, 2):
+        faults, others = missing_in(found)
+        if found[-1]["violations"] or not (faults or others):
+            break
+        more = []
+        for seed in (first, first + 1):
+            kept = {*faults, *Random(seed).sample(list(FAULTS), KINDS_MIN)} if faults else FAULTS
+            without = tuple(kind for kind in FAULTS if kind not in kept)
+            more.append(Options(seed=seed, nodes=nodes_of(seed), without=without))
+        print(f"seeds {first} and {first + 1} look for {faults + others}")
+        found.append(result_of(start(_CAMPAIGN, more)))
+    return found
 
 
-def test_nothing_is_violated(report: dict[str, Any]) -> None:
+def test_nothing_is_violated(reports: list[dict[str, Any]]) -> None:
     told = [
-        f"{found['rule']}: seed {found['options']['seed']}\n{found['violation']}\n{found['story']}"
+        f"{found['rule']}: {found['options']}\n{found['violation']}\n{found['story']}"
+        for report in reports
         for found in report["violations"]
     ]
     assert not told, "\n\n".join(told)
-    assert report["total"]["runs"] == len(RUNS)
+    assert reports[0]["total"]["runs"] == len(RUNS)
 
 
-def test_everything_that_a_campaign_counts_happened(report: dict[str, Any]) -> None:
-    missing = [called for name, called in ROWS if not report["total"][name]]
-    assert missing == []
-    assert set(report["total"]["faults"]) == set(FAULTS)
-    each = {floor["what"]: floor for floor in report["floors"] if "each seed" in floor["what"]}
+def test_everything_that_a_campaign_counts_happened(reports: list[dict[str, Any]]) -> None:
+    assert missing_in(reports) == ([], [])
+    each = {floor["what"]: floor for floor in reports[0]["floors"] if "each seed" in floor["what"]}
     assert len(each) == 3
     assert all(floor["value"] >= floor["least"] for floor in each.values()), each
 

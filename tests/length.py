@@ -1,0 +1,10 @@
+"""How long the tests run that repeat one trial many times: short in `make test`, and long in `make test-long`."""
+
+from __future__ import annotations
+
+import os
+
+
+def length(*, short: int, long: int) -> int:
+    """Return the number of rounds, seeds or examples for this run. Both forms make the same checks."""
+    return long if os.environ.get("LONG_TESTS") else short
