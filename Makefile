@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "make run         start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
@@ -28,6 +28,7 @@ help:
 	@echo "make deploy-drill three machines with TLS and access keys: customers buy while a team renews, replaces and loses things"
 	@echo "make redis-libraries  celery, django and others on the Redis gateway, while the leader is killed every 10 s"
 	@echo "make redis-suite Redis's own tests and those of fakeredis on the Redis gateway: does one fail that is not known to?"
+	@echo "make costs       search for the requests that cost a node most time and memory (MINUTES=10 SEED=1)"
 	@echo "make fuzz        both services from their own OpenAPI documents, as every kind of caller (MINUTES=20 SEED=1)"
 	@echo "make options     values at the edges for all options of all commands: does one end with a traceback?"
 	@echo "make security    try the attacks of docs/security.md on three nodes and the services (ATTACK=flood MINUTES=10 SEED=1)"

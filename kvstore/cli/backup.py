@@ -358,15 +358,24 @@ def _text(value: object) -> str:
 @click.argument("data_dir", type=AbsolutePath(exists=True, file_okay=False))
 @click.option("--name", required=True, help="The name of the node, to make sure that it is the right directory.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--replay", is_flag=True, help="Also apply the log now, and name each entry before it is applied.")
+@click.option(
+    "--skip-entry",
+    "skipped",
+    type=click.IntRange(min=1),
+    multiple=True,
+    metavar="INDEX",
+    help="Replay the log without this entry. For an entry that stops every node. May be given several times.",
+)
 @output_option
-def recover(data_dir: str, name: str, yes: bool, output: str) -> None:
+def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[int, ...], output: str) -> None:
     """Make a new cluster from one surviving node.
 
     \b
       kvstore recover d1 --name n1
 
-    This is the last resort, when a majority of the nodes is lost for good. The node becomes the only member of a new
-    cluster.
+    This is the last resort, when a majority of the nodes is lost for good, or when one entry of the log stops every
+    node. The node becomes the only member of a new cluster.
 
     \b
     What you have to know before:
@@ -379,7 +388,7 @@ def recover(data_dir: str, name: str, yes: bool, output: str) -> None:
 
     \b
     Exit code 0: done.
-    Exit code 1: not confirmed, or the disk failed.
+    Exit code 1: not confirmed, an entry cannot be applied, or the disk failed.
     Exit code 5: this is not the directory of the node, it is in use, or it is damaged.
     """
     from kvstore.server import offline
@@ -396,6 +405,13 @@ def recover(data_dir: str, name: str, yes: bool, output: str) -> None:
             raise Refused("not confirmed, so nothing was changed; in a script, pass --yes")
     with _disk_may_fail(f"recover {data_dir}"), progress("recovering"):
         recovered = offline.recover(SystemFiles(), SystemChance(), RocksStorage, data_dir, name)
+
+    def tell(index: int, is_skipped: bool) -> None:
+        say(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)
+
+    if replay or skipped:
+        with _disk_may_fail(f"replay the log of {data_dir}"):
+            offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, tell)
     if output == "json":
         print_json(as_json(recovered))
         return

@@ -23,6 +23,7 @@ _OFFSET_END = 1 << 32
 _BAD_OFFSET = "ERR bit offset is not an integer or out of range"
 # Turning this many bytes into a number is one step of work (`View.spend`).
 _BYTES_PER_STEP = 4096
+_SHIFTED_BYTES_PER_US = 256  # further work (`View.work`)
 _OPERATORS = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
@@ -159,6 +160,7 @@ def _range(db: Database, value: bytes, first: int, last: int, unit_bits: int) ->
     """Return the bits of the units from `first` to `last` as `[start, end)`, and count the work to read them."""
     start, end = (place * unit_bits for place in span(first, last, len(value) * 8 // unit_bits))
     db.shared.view.spend((end - start) // 8 // _BYTES_PER_STEP)
+    db.shared.view.work.spend((end - start) // 8 // _SHIFTED_BYTES_PER_US)
     return start, end
 
 

@@ -21,6 +21,7 @@ import re
 import string
 import struct
 from base64 import b64decode, b64encode
+from collections.abc import Iterator
 
 from kvstore.model import INT64_MAX
 from kvstore.redis.database import Database, Kind
@@ -47,21 +48,51 @@ _HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
 # Steps of work (`View.spend`).
 _STEPS_TO_READ, _STEPS_TO_UNITE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
 # Further work (`View.work`).
-_HASHED_BYTES_PER_US, _STORED_US = 16, 40
+_HASHED_BYTES_PER_US, _STORED_US = 16, 80
 
 
 @command("PFADD", -2, writes=True)
 def pfadd(db: Database, args: Args) -> Reply:
-    old = _registers(db, args[0])
+    value = value_of(db, args[0])
+    if value is not None and _stays_dense(value):
+        return _add_to_dense(db, args, value)
+    old = _registers(db, value)
     registers = bytearray(old or _REGISTERS)
-    for element in args[1:]:
-        db.shared.view.work.spend(2 + len(element) // _HASHED_BYTES_PER_US)
-        rest, index = divmod(_hash(element), _REGISTERS)
-        registers[index] = max(registers[index], (rest & -rest).bit_length() or _REST_BITS + 1)
+    for index, run in _runs_of(db, args[1:]):
+        registers[index] = max(registers[index], run)
     if bytes(registers) == old:
         return 0
     _store(db, args[0], bytes(registers))
     return 1
+
+
+def _runs_of(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
+    """Yield for each element its register, and the least value that this must have."""
+    for element in elements:
+        db.shared.view.work.spend(3 + len(element) // _HASHED_BYTES_PER_US)
+        rest, index = divmod(_hash(element), _REGISTERS)
+        yield index, (rest & -rest).bit_length() or _REST_BITS + 1
+
+
+def _stays_dense(value: bytes) -> bool:
+    """Return True if a value surely uses too many registers for the sparse form. A register is in two bytes at most."""
+    if not value.startswith(_DENSE) or len(value) != _DENSE_BYTES:
+        return False
+    return _DENSE_BYTES - _HEADER_BYTES - value.count(0, _HEADER_BYTES) > 2 * _SPARSE_REGISTERS_MAX
+
+
+def _add_to_dense(db: Database, args: Args, value: bytes) -> int:
+    """Run PFADD without unpacking all registers. That would take ten times as long."""
+    db.shared.view.spend(_STEPS_TO_READ)
+    body, is_changed = bytearray(value[_HEADER_BYTES:]), False
+    for index, run in _runs_of(db, args[1:]):
+        at, shift = index // 4 * 3, index % 4 * 6  # three bytes have four registers
+        four = int.from_bytes(body[at : at + 3], "little")
+        if (more := run - (four >> shift & 0x3F)) > 0:
+            body[at : at + 3], is_changed = (four + (more << shift)).to_bytes(3, "little"), True
+    if is_changed:
+        _set(db, args[0], _DENSE + _NOTHING_CACHED + body)
+    return int(is_changed)
 
 
 @command("PFCOUNT", -2, ALL)
@@ -79,9 +110,8 @@ def pfmerge(db: Database, args: Args) -> Reply:
 # --- the format -------------------------------------------------------------------------------------------------------
 
 
-def _registers(db: Database, name: bytes) -> bytes | None:
-    """Return one byte for each register, or None if there is no such key. Raises `CommandError`."""
-    value = value_of(db, name)
+def _registers(db: Database, value: bytes | None) -> bytes | None:
+    """Return one byte for each register, or None if there is no value. Raises `CommandError`."""
     if value is None:
         return None
     db.shared.view.spend(_STEPS_TO_READ)
@@ -106,11 +136,15 @@ def _registers(db: Database, name: bytes) -> bytes | None:
 
 def _store(db: Database, name: bytes, registers: bytes) -> None:
     used = registers.translate(None, b"\0")
-    db.shared.view.work.spend(_STORED_US)
+    db.shared.view.work.spend(_STORED_US + 3 * min(len(used), _SPARSE_REGISTERS_MAX))
     if len(used) > _SPARSE_REGISTERS_MAX or max(used, default=0) > _SPARSE_VALUE_MAX:
         value = _DENSE + _NOTHING_CACHED + b64decode(registers.translate(_TO_LETTERS)[::-1])[::-1]
     else:
         value = _SPARSE + _NOTHING_CACHED + b"".join([_code(run[0]) for run in _RUNS.finditer(registers)])
+    _set(db, name, value)
+
+
+def _set(db: Database, name: bytes, value: bytes) -> None:
     db.make(name, Kind.STRING).set_value(value)
     db.notify("$", "pfadd", name)
 
@@ -143,7 +177,7 @@ def _hash(element: bytes) -> int:
 def _union(db: Database, names: Args) -> bytes:
     """Return the greatest value of each register in these keys. Raises `CommandError`."""
     union = 0
-    for registers in filter(None, (_registers(db, name) for name in names)):
+    for registers in filter(None, (_registers(db, value_of(db, name)) for name in names)):
         db.shared.view.spend(_STEPS_TO_UNITE)
         # One subtraction compares all registers. The high bit of a byte stays set where the other one is not smaller.
         other = int.from_bytes(registers)

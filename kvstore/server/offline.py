@@ -5,14 +5,14 @@ Each of these locks the directory, so it cannot meet a running node.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, BinaryIO
 
 from msgspec import Struct
 
 from kvstore import backup
-from kvstore.errors import StartupError
+from kvstore.errors import Refused, StartupError
 from kvstore.model import AccessKey, Member
 from kvstore.raft.birth import born_id, founding_id, from_backup
 from kvstore.raft.fsm import EntryKind
@@ -252,6 +252,37 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
             last_index = wal.last_index
     lost = tuple(member.name for member in configuration.members if member.name != name)
     return Recovered(new_id, ancestors[0] if ancestors else "", last_index, lost)
+
+
+def replay(
+    files: Files, open_storage: OpenStorage, data_dir: str, skipped: Collection[int], tell: Callable[[int, bool], None]
+) -> None:
+    """Apply the whole log to the state, without the requests of the `skipped` entries. Then empty the log, so that no
+    node that joins gets these entries. Call this only after `recover`: the state then differs from that of the others.
+
+    `tell(index, is_skipped)` is called before each entry. If the process dies, `recover` and this can be repeated.
+    Raises the `StartupError` of a start, and `Refused` if a skipped entry is not one with requests.
+    """
+    with (
+        closing(DataDirectory(files, data_dir)),
+        closing(Machine(open_storage, StateDirectory(files, f"{data_dir}/state").current())) as machine,
+        closing(Wal.open(files, f"{data_dir}/wal", node_id="")) as wal,
+    ):
+        files.sync_dir(f"{data_dir}/state")
+        with_requests = {index for payload, index, _ in wal.entries if payload[0] == EntryKind.DATA}
+        if wrong := sorted(set(skipped) - with_requests):
+            raise Refused(f"the log has no entry {wrong[0]} with requests; repeat the command with another number")
+        for payload, index, term in wal.entries[machine.applied_index + 1 - wal.first_index :]:
+            tell(index, index in skipped)
+            try:
+                machine.apply(index, term, EntryKind.NOOP if index in skipped else payload[0], payload[1:])
+            except (OSError, StartupError):
+                raise
+            except Exception as error:
+                raise Refused(f"entry {index} fails with {error!r}; repeat with --skip-entry {index}") from error
+        machine.flush()
+        wal.reset(machine.applied_index, machine.applied_term)
+        wal.sync()
 
 
 # --- looking inside ---------------------------------------------------------------------------------------------------

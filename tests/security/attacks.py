@@ -67,6 +67,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
         "unit/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
     ),
+    "endless-work": ("unit/test_work.py", "costs/test_slice.py"),
+    "own-root": (
+        "redis/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
+        "redis/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
+    ),
     "many-addresses": (
         "services/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
         "services/test_clients.py::test_the_address_of_a_client",

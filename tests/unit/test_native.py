@@ -638,3 +638,18 @@ def test_a_client_may_ask_for_a_sign_of_life_while_the_node_finds_out_who_it_is(
     replies[0](codec.Welcome(1, 1, "ours", "n1", ADDRESS))
     setup.world.advance(0.1)
     assert (len(replies), caller.lost) == (2, False)
+
+
+def test_thousands_of_frames_in_one_read_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    setup = Setup()
+    callers = [setup.connect() for _ in range(3)]
+    before_turns: list[int] = []
+    next_turn = setup.door._next_turn
+    monkeypatch.setattr(setup.door, "_next_turn", lambda: (before_turns.append(len(setup.node.asked)), next_turn()))
+    for caller in callers:
+        caller.send(*[codec.StatusRequest(number) for number in range(1, 3001)])
+    setup.world.advance(1.0)
+    assert len(setup.node.asked) == 9000
+    assert max(after - before for before, after in itertools.pairwise([0, *before_turns, 9000])) <= 1200
+    for connection in {connection for _, _, connection in setup.node.asked}:
+        assert [frame.id for frame, _, of in setup.node.asked if of is connection] == list(range(1, 3001))

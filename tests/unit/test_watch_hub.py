@@ -15,8 +15,10 @@ from kvstore.server import native
 from kvstore.server import watch as hub_module
 from kvstore.server.watch import LEADERLESS_S, PROGRESS_S
 from kvstore.state import feed
+from kvstore.state.access import NODE
 from kvstore.state.feed import Changed, Place
 from kvstore.state.machine import Machine
+from tests.state_model import Call
 from tests.unit.watch_hub_setup import WINDOW, Asker, Setup, SlowAsker
 
 
@@ -424,3 +426,27 @@ def test_watches_of_any_speed_see_the_same_events(
         assert asker.seen(number) == wanted, (number, start, end)
         asker.check_parts(number)
     assert setup.hub.lagging == 0
+
+
+def test_one_change_for_thousands_of_watches_takes_several_turns(setup: Setup) -> None:
+    for number in range(1, 2001):
+        setup.watch(number, b"k", None)
+    setup.put(b"k")
+    assert not setup.asker.seen(2000), "the loop gets its turn first"
+    setup.put(b"k")
+    setup.hub.cancel(codec.WatchCancel(1), setup.asker)
+    setup.world.turn()
+    assert setup.asker.seen(2000) == [(1, b"k"), (2, b"k")]
+    assert setup.hub.count == 1999
+
+
+def test_a_watch_gets_nothing_new_after_its_right_has_ended_during_a_pause(setup: Setup) -> None:
+    for number in range(1, 2001):
+        setup.watch(number, b"k", None)
+    setup.put(b"k", b"other")  # the hub pauses in the first one, and the second one waits
+    setup.apply(model.SetAccess("root", is_new=True, admin=True, secret=bytes(32)), told=False)
+    setup.hub.access_changed()
+    setup.apply(Call(Put(b"k", b"secret"), actor=NODE))
+    setup.world.turn()
+    assert setup.asker.seen(2000) == [(1, b"k")]
+    assert setup.hub.count == 0

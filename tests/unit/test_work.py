@@ -116,6 +116,15 @@ def test_one_set_a_hundred_thousand_times() -> None:
     assert 100 < pauses <= work.WORK_US_MAX // work.SLICE_US
 
 
+def test_thousands_of_ordinary_commands_in_one_transaction_take_effect() -> None:
+    node = Node()
+    node.run(block("PFADD hll " + numbers(1000)))
+    request = RunCommands(ROOT, (block(*[f"PFADD hll a{number}" for number in range(9900)]),))
+    results, pauses = sliced(applying(node, request))
+    assert len(decoded(results)[0].answers[0]) == 9900 * len(b":1\r\n")
+    assert pauses > 100
+
+
 @pytest.mark.usefixtures("little_work")
 def test_entries_of_version_6_pause_but_are_not_refused() -> None:
     node = Node()

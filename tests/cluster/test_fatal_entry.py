@@ -1,0 +1,50 @@
+"""The way out of an entry that kills every node, as docs/operations.md describes it."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from kvstore import KvError
+from tests.cluster.harness import ClusterProcesses, run_command, until
+from tests.patience import PATIENCE_S
+
+WITH_A_BUG = "tests.cluster.fatal_main"
+
+
+async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None:
+    async with ClusterProcesses(tmp_path, 1, main=WITH_A_BUG) as cluster:
+        node = cluster.nodes["n1"]
+        async with cluster.client() as kv:
+            await kv.put(b"before", b"1")
+            with pytest.raises(KvError):
+                await kv.put(b"fatal", b"", timeout=1)
+        assert node.reap() == -signal.SIGKILL
+        cluster.start("n1")
+        assert node.reap() == -signal.SIGKILL, "a restart does not help"
+
+        recover = ("recover", str(node.data_dir), "--name", "n1", "--yes")
+        code, _, told = await run_command(*recover, "--replay", main=WITH_A_BUG)
+        assert code == -signal.SIGKILL
+        index = told.split()[-1]
+        code, _, told = await run_command(*recover, "--skip-entry", "999", main=WITH_A_BUG)
+        assert (code, "no entry 999" in told) == (1, True)
+        code, _, told = await run_command(*recover, "--skip-entry", index, main=WITH_A_BUG)
+        assert (code, f"skipping entry {index}" in told) == (0, True)
+
+        cluster.knowing.add("n1")
+        cluster.start("n1")
+        await cluster.leader()
+        cluster.join("n2")  # it has the same bug, so it must not get the entry
+
+        async def has_joined() -> bool:
+            status = await cluster.status("n1")
+            return status is not None and [member.voter for member in status.members] == [True, True]
+
+        await until(has_joined, PATIENCE_S, "the new node has a vote")
+        async with cluster.client() as kv:
+            await kv.put(b"after", b"2")
+            assert [record.key for record in (await kv.range(prefix=b"")).records] == [b"after", b"before"]
+        await cluster.converged()
