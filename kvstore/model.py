@@ -236,7 +236,7 @@ def unchanged(key: bytes, revision: int) -> Compare:
     return Compare(key, Target.MOD_REVISION, Relation.EQUAL, revision)
 
 
-class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=5):
+class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
     """If all conditions in `compare` hold, do the operations in `success`, otherwise those in `failure`.
 
     All of it happens in one revision, or nothing does. A transaction may write a key only once.

@@ -17,7 +17,7 @@ from kvstore.redis.keys import delete
 from kvstore.redis.numbers import natural, random_count
 from kvstore.redis.registry import ALL, TWO, Args, Keys, command
 from kvstore.redis.reply import Members, Reply
-from kvstore.redis.table import Table
+from kvstore.redis.table import PASSED_PER_US, Table
 
 
 def _table(db: Database, name: bytes) -> Table | None:
@@ -166,7 +166,7 @@ def _difference(db: Database, names: Args) -> Iterable[bytes]:
     """Return the members of the first set that no other set has."""
     first, *others = [_table(db, name) for name in names]
     left = {} if first is None else dict(first.items())
-    for table in others:
+    for table in db.shared.view.work.each(others, 1 + len(left) // PASSED_PER_US):
         if table is None:
             continue
         if table.count < len(left):

@@ -17,6 +17,7 @@ from kvstore.redis.numbers import integer, natural
 from kvstore.redis.registry import Args, Keys, command
 from kvstore.redis.reply import Pairs, Reply
 from kvstore.redis.scores import MEMBER, count, pack, read_score, score_of, store, unpack
+from kvstore.redis.table import PASSED_PER_US
 from kvstore.work import paced
 
 _SOURCES = Keys(counted_at=1)
@@ -139,11 +140,11 @@ def _intersection(query: _Query) -> Iterator[tuple[bytes, float]]:
             yield member, total
 
 
-def _difference(query: _Query) -> dict[bytes, float]:
+def _difference(db: Database, query: _Query) -> dict[bytes, float]:
     """Return the members of the first set that no other set has."""
     first, *others = query.sources
     left = dict(first.items())
-    for other in paced(others, 2):
+    for other in db.shared.view.work.each(others, 2 + len(left) // PASSED_PER_US):
         if other.size < len(left):
             gone = [member for member, _ in other.items()]
         else:
@@ -177,7 +178,7 @@ def zinter(db: Database, args: Args) -> Reply:
 @command("ZDIFF", -3, _SOURCES)
 def zdiff(db: Database, args: Args) -> Reply:
     query = _query(db, "zdiff", args, b"WITHSCORES")
-    return _reply(db, query, _difference(query))
+    return _reply(db, query, _difference(db, query))
 
 
 @command("ZINTERCARD", -3, _SOURCES)
@@ -201,4 +202,4 @@ def zinterstore(db: Database, args: Args) -> Reply:
 @command("ZDIFFSTORE", -4, _TARGET_AND_SOURCES, writes=True)
 def zdiffstore(db: Database, args: Args) -> Reply:
     query = _query(db, "zdiffstore", args[1:])
-    return _store(db, args[0], _difference(query), "zdiffstore")
+    return _store(db, args[0], _difference(db, query), "zdiffstore")

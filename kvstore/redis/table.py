@@ -42,6 +42,8 @@ _REPEATED_PER_STEP, _SEARCHED_PER_STEP = 8, 256
 # One microsecond of work (`View.work`): commands copy, hash or parse these bytes, or compare these names.
 _BYTES_PER_US, _SEARCHED_PER_US = 128, 8
 _SEARCHED_AT_ONCE = 32_768
+PASSED_PER_US = 512
+"""A loop over a dict also passes the entries that were deleted from it."""
 
 
 class Large(Struct, array_like=True, frozen=True, gc=False):
@@ -59,7 +61,7 @@ class Large(Struct, array_like=True, frozen=True, gc=False):
 class Table:
     """`count` is the number of its members. `is_changed` is true as soon as something was put or deleted."""
 
-    __slots__ = ("_id", "_low", "_members", "_prefix", "_root", "_view", "count", "is_changed")
+    __slots__ = ("_deleted", "_id", "_low", "_members", "_prefix", "_root", "_view", "count", "is_changed")
 
     def __init__(self, view: View, root: bytes, stored: dict[bytes, bytes] | Large) -> None:
         """The table changes `stored` if it is a dict."""
@@ -68,6 +70,7 @@ class Table:
         self.is_changed = False
         self._members: dict[bytes, bytes] | None = None
         self._low = b""
+        self._deleted = 0  # of the members in memory
         if isinstance(stored, Large):
             self._id, self.count, self._low = stored.id, stored.count, stored.low
             self._prefix = members_of(root, stored.id)
@@ -120,6 +123,7 @@ class Table:
         if self._members is not None:
             if self._members.pop(name, None) is None:
                 return False
+            self._deleted += 1
         elif self._view.get(self._prefix + _place(name)) is None:
             return False
         else:
@@ -150,11 +154,12 @@ class Table:
     def _names(self) -> Iterable[bytes]:
         """Return the names of the members in memory, for a search through all of them."""
         assert self._members is not None
-        self._view.work.spend(2 + self.count // _SEARCHED_PER_US)
+        self._view.work.spend(2 + self.count // _SEARCHED_PER_US + self._deleted // PASSED_PER_US)
         return self._members if self.count <= _SEARCHED_AT_ONCE else paced(self._members, 1)
 
     def _counted(self, members: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """Return members that are in memory. If the table has grown large in this request, they count like records."""
+        self._view.work.spend(self._deleted // PASSED_PER_US)
         if self.count <= SMALL_MEMBERS_MAX:
             return map(self._spend_on, members)
         self._view.spend(self.count // _SEARCHED_PER_STEP)

@@ -20,11 +20,13 @@ _KEYS_MAX = 4096
 def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
     """Return the keys that the requests will probably read, in any order. A key may be there twice. O(operations)."""
     keys: list[bytes] = []
+    parts = 0  # they take time even if they name no key
     for request in requests:
-        if len(keys) >= _KEYS_MAX:
+        if len(keys) >= _KEYS_MAX or parts >= 4 * _KEYS_MAX:
             break
         kind = type(request)
         if kind is Txn:
+            parts += len(request.compare) + len(request.success)  # type: ignore[union-attr]
             for compare in request.compare:  # type: ignore[union-attr]
                 if compare.end is None:
                     keys.append(compare.key)
@@ -36,6 +38,7 @@ def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
         elif kind is RunCommands:
             root = request.root  # type: ignore[union-attr]
             for block in request.blocks:  # type: ignore[union-attr]
+                parts += 1 + len(block.commands)
                 database = root + b"%d/" % block.database
                 keys += [database + command[1] for command in block.commands if len(command) > 1]
         else:

@@ -18,6 +18,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from greenlet import greenlet
+
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.model import Checkpoint
 from kvstore.raft.engine import Engine
@@ -504,7 +506,8 @@ class Watch:
 
     def digest(self, machine: Any, index: int) -> None:
         if hasattr(machine, "digest"):
-            self.ledger.digested(self.name, index, machine.digest())
+            # On a stack of its own, the digest does not pause the entry that has just ended.
+            self.ledger.digested(self.name, index, greenlet(machine.digest).switch())
 
     # --- answers to requests ------------------------------------------------------------------------------------------
 
