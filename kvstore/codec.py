@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeVar, Union
+from typing import Annotated, Any, TypeVar, Union
 
 import msgspec
 from msgspec import Raw, Struct
 
 from kvstore import model
 from kvstore.errors import Refused
+from kvstore.limits import request_too_large
 
 PROTOCOL_VERSION = 1
 # The largest thing that either side sends is an event with the largest record and the one before it. This is the size
@@ -344,13 +345,84 @@ def encode_request(request: model.Mutation | model.Read) -> bytes:
 
 
 def decode_mutation(data: Buffer) -> model.Mutation:
-    """Return the request. Raises `Refused(invalid_request)`."""
+    """Return the request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
+    if len(data) > _UNCOUNTED_BYTES_MAX:
+        _count_parts(data)
     return _decode(_mutation_decoder, data, "request", "invalid_request")
 
 
 def decode_read(data: Buffer) -> model.Read:
-    """Return the request. Raises `Refused(invalid_request)`."""
+    """Return the request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
+    if len(data) > _UNCOUNTED_BYTES_MAX:
+        _count_parts(data)
     return _decode(_read_decoder, data, "read", "invalid_request")
+
+
+# A request has room for a million parts, and decoding them would take half a second without a pause. So the parts of a
+# larger request than this are counted first. The limits of `limits.py` are checked later, and are lower.
+_UNCOUNTED_BYTES_MAX = 64 * 1024
+_PARTS_MAX = 2 * model.COMMANDS_MAX
+_Parts = Annotated[tuple[Raw, ...], msgspec.Meta(max_length=_PARTS_MAX)]
+
+
+class _TxnParts(Struct, array_like=True):
+    tag: int
+    compare: _Parts = ()
+    success: _Parts = ()
+    failure: _Parts = ()
+
+
+class _CommandsParts(Struct, array_like=True):
+    tag: int
+    root: Raw
+    blocks: _Parts
+
+
+class _BlockParts(Struct, array_like=True):
+    database: int
+    protocol: int
+    commands: _Parts
+    watched: _Parts = ()
+
+
+_txn_parts, _commands_parts, _block_parts = map(msgspec.msgpack.Decoder, (_TxnParts, _CommandsParts, _BlockParts))
+
+
+def _count_parts(request: Buffer) -> None:
+    """Raise `Refused` if an encoded request has far too many parts. Decodes only the lists that hold them."""
+    if len(request) > model.REQUEST_BYTES_MAX:
+        raise request_too_large(len(request))
+    count, waiting = 0, [(request, 1)]
+    try:
+        while waiting and count <= _PARTS_MAX:
+            encoded, depth = waiting.pop()
+            tag = _tag_of(encoded)
+            if tag == model.Txn.__struct_config__.tag:
+                txn = _txn_parts.decode(encoded)
+                count += len(txn.compare) + len(txn.success) + len(txn.failure)
+                count += _PARTS_MAX * (depth > model.TXN_DEPTH_MAX) + 1
+                waiting += [(part, depth + 1) for part in (*txn.success, *txn.failure)]
+            elif tag == model.RunCommands.__struct_config__.tag:
+                blocks = map(_block_parts.decode, _commands_parts.decode(encoded).blocks)
+                while count <= _PARTS_MAX and (block := next(blocks, None)) is not None:
+                    count += 1 + len(block.commands) + len(block.watched)
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+        if "length <=" not in str(error):
+            raise Refused(f"not a valid request: {error}", code="invalid_request") from None
+        count = _PARTS_MAX + 1
+    if count > _PARTS_MAX:
+        raise Refused(
+            f"this request has too many parts, or they are nested too deep; the limits are {model.TXN_OPERATIONS_MAX} "
+            f"operations and {model.COMMANDS_MAX} commands",
+            code="too_many_operations",
+        )
+
+
+def _tag_of(encoded: Buffer) -> int:
+    """Return the first number of an encoded array, in whatever way msgpack allows to write the two."""
+    head = bytes(memoryview(encoded)[:14]).ljust(14, b"\0")
+    at = {0xDC: 3, 0xDD: 5}.get(head[0], 1)
+    return head[at] if head[at] < 0x80 else int.from_bytes(head[at + 1 : at + 1 + (1 << head[at] % 4)])
 
 
 def encode_result(result: model.Result) -> bytes:

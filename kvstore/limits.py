@@ -46,10 +46,7 @@ QUOTA_BYTES = 16 * 1024**3
 def check_mutation(request: model.Mutation, size_bytes: int) -> None:
     """Raise `Refused` if the request breaks a limit. `size_bytes` is its encoded size."""
     if size_bytes > model.REQUEST_BYTES_MAX:
-        raise Refused(
-            f"request of {size_bytes} bytes is over the limit of {model.REQUEST_BYTES_MAX}; split it",
-            code="request_too_large",
-        )
+        raise request_too_large(size_bytes)
     kind = type(request)
     if type(request) is Txn:
         if not _is_plain(request):
@@ -68,6 +65,11 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         _check_access(request)
     elif isinstance(request, model.RevokeCertificates):
         _check_revocation(request)
+
+
+def request_too_large(size_bytes: int) -> Refused:
+    message = f"request of {size_bytes} bytes is over the limit of {model.REQUEST_BYTES_MAX}; split it"
+    return Refused(message, code="request_too_large")
 
 
 def check_read(request: model.Read, size_bytes: int) -> None:

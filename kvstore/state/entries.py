@@ -7,6 +7,11 @@ import msgspec
 from kvstore import codec, versions
 from kvstore.errors import InternalError, Refused, StartupError
 from kvstore.state.sessions import POSITION_BITS
+from kvstore.work import pace
+
+# In the worst case, one microsecond decodes this many bytes. So a larger entry is decoded request by request.
+_DECODED_BYTES_PER_US = 8
+_AT_ONCE_BYTES_MAX = 128 * 1024
 
 
 def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
@@ -15,7 +20,7 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
     Raises `InternalError` if it is damaged, and `StartupError(data_format_newer)` if a newer program has written it.
     """
     try:
-        entry = codec.decode_batch(payload)
+        entry = codec.decode_batch(payload) if len(payload) <= _AT_ONCE_BYTES_MAX else _decode_in_parts(payload)
     except Refused as error:
         entry_version = _version_of(payload)
         if entry_version is not None and entry_version > versions.VERSION:
@@ -26,6 +31,29 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
     if len(entry.items) > 1 << POSITION_BITS:
         raise InternalError(f"entry {index} holds {len(entry.items)} requests; at most {1 << POSITION_BITS} may be")
     return entry
+
+
+class _RawBatch(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    version: int
+    log_time_ms: int
+    items: list[msgspec.Raw]
+
+
+_decode_raw_batch = msgspec.msgpack.Decoder(_RawBatch).decode
+_decode_item = msgspec.msgpack.Decoder(codec.BatchItem).decode
+
+
+def _decode_in_parts(payload: bytes | memoryview) -> codec.Batch:
+    """Do the same as `codec.decode_batch`. May pause."""
+    items = []
+    try:
+        batch = _decode_raw_batch(payload)
+        for item in batch.items:
+            pace(len(item) // _DECODED_BYTES_PER_US)
+            items.append(_decode_item(item))
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+        raise Refused(f"not a valid batch: {error}") from None
+    return codec.Batch(batch.version, batch.log_time_ms, tuple(items))
 
 
 def _version_of(payload: bytes | memoryview) -> int | None:

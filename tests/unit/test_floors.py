@@ -27,7 +27,7 @@ KVSTORE = {
     "errors": set(),
     "meters": set(),
     "work": set(),
-    "codec": {"model", "errors"},
+    "codec": {"model", "errors", "limits"},
     "limits": {"model", "errors", "addresses"},
     "backup": {"model", "errors", "packing"},
     "versions": {"model", "errors"},

@@ -165,6 +165,18 @@ def test_an_entry_changes_only_as_much_as_the_storage_writes_in_a_short_step() -
     assert node.run(*[block("SETRANGE a 1000000 b")] * 10)[-1] == answers.AGAIN
 
 
+@pytest.mark.parametrize("decode", [codec.decode_mutation, codec.decode_read])
+def test_a_request_of_countless_parts_is_refused_before_it_is_decoded(decode: Callable[[bytes], object]) -> None:
+    many = Txn(success=(Txn(success=(Txn(),) * 1000),) * 100)
+    for request in (many, RunCommands(ROOT, (Block(0, 3, ((b"",),) * 9000),) * 9), Txn(failure=(Txn(),) * 30_000)):
+        encoded = codec.encode_request(request)
+        for spelled in (encoded, b"\xdc\x00" + bytes([encoded[0] & 15]) + b"\xd1\x00" + encoded[1:]):
+            with pytest.raises(kvstore.Refused, match="too many parts"):
+                decode(spelled)
+    largest = RunCommands(ROOT, (Block(0, 3, ((b"GET", b"a key"),) * 2),) * model.BLOCKS_MAX)
+    assert decode(codec.encode_request(largest)) == largest
+
+
 # --- pauses -----------------------------------------------------------------------------------------------------------
 
 
