@@ -62,7 +62,11 @@ def state_of(machine: Machine) -> NodeState:
         return NodeState(name=machine.name, failure=machine.is_broken)
     raft = node.raft
     status = raft.status()
-    entries = raft._wal.entries  # type: ignore[attr-defined]  # the port knows no log; the real node has one
+    wal = raft._wal  # type: ignore[attr-defined]  # the port knows no log; the real node has one
+    try:
+        entries = wal.loaded(wal.entries)
+    except OSError:  # its disk fails, so show the entries that are in memory
+        entries = [entry for entry in wal.entries if isinstance(entry[0], bytes)]
     return NodeState(
         name=machine.name,
         role=status.role,
