@@ -25,6 +25,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvstore import versions
 from kvstore.addresses import check_address, split_address
 from kvstore.cli.authority import CA_DAYS, COMMON_NAMES, DAYS, Issued, issue, new_authority
 from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
@@ -33,6 +34,7 @@ from kvstore.client.client import Client
 from kvstore.client.url import parse_cluster
 from kvstore.errors import KvError, Refused, StartupError
 from kvstore.limits import is_node_name
+from kvstore.model import RevokeCertificates
 from kvstore.system.private import make_private_directories, private
 from kvstore.system.tls import HANDSHAKE_S
 from kvstore.system.x509 import BACKDATED_S, OWN_CA, purpose_of
@@ -412,7 +414,9 @@ def revoke(
         own = parse_cluster(connection.endpoints).certificate
         if own and (mine := read_certificate(Path(own))).name == name and mine.made < before:
             raise Refused(f"{own} is the certificate with which you ask: renew it, and use --older")
-        for member in (await client.status()).members:
+        status = await client.status()
+        versions.check(RevokeCertificates(name, 1), status.cluster_version)  # an older leader could not say why
+        for member in status.members:
             if member.name == name and not force and not await _shows_newer(member.client_address, before):
                 raise Refused(
                     f"{name} is a member, and may still use such a certificate. If it is lost, run `kvstore member "
