@@ -54,7 +54,7 @@ SLICE_BYTES = 4 * 1024 * 1024
 # A count scans many records but returns little.
 SLICE_S = 0.005
 # These reads return one page, and have nothing else to do.
-_SHORT = frozenset({model.DescribeLease, model.ListLeases, model.ListAccess, model.Export})
+_SHORT = frozenset({model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export})
 # The rest of a frame is for the id.
 _ANSWER_BYTES_MAX = codec.FRAME_BYTES_MAX - 32
 

@@ -258,11 +258,12 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
     "RemoveAccess": lambda choose: model.RemoveAccess("narrow"),
     "AddSecret": lambda choose: model.AddSecret("narrow", bytes(32), 1000),
     "EndSecret": lambda choose: model.EndSecret("narrow", 1),
+    "RevokeCertificates": lambda choose: model.RevokeCertificates("narrow", choose.of(0, 1)),
     **{
         kind.__name__: lambda choose, kind=kind: kind()
         for kind in (
             *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
-            *(model.ExpireLeases, model.ListLeases, model.ListAccess),
+            *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked),
         )
     },
 }
