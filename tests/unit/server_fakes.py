@@ -42,7 +42,7 @@ class FakeMachine:
     """Applies and answers Put requests, and keeps every batch."""
 
     def __init__(self) -> None:
-        self.revision = 0
+        self.revision = self.compacted_revision = 0
         self.log_time_ms = 1  # not 0, because a leader that has applied its first entry knows the log time
         self.stamped_index = 0
         self.applied_term = 1
@@ -123,6 +123,7 @@ class FakeStatus:
     commit_index = applied_index = last_index = durable_index = 7
     peers: tuple[model.PeerStatus, ...] = ()
     storage_error = behind = ""
+    alarms: tuple[str, ...] = ()
     common_version = versions.VERSION
     receiving_bytes = (0, 0)
 
