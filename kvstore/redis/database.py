@@ -8,10 +8,11 @@ written once.
 from __future__ import annotations
 
 import random
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import cast
+from itertools import islice
+from typing import TypeVar, cast
 
 import msgspec
 from msgspec import Struct
@@ -21,6 +22,8 @@ from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
 from kvstore.redis.view import TimeNotCommitted, View
 from kvstore.work import paced
+
+T = TypeVar("T")
 
 # The rest of a record's key is for the root and the database, and for the time in the expiry index.
 KEY_NAME_BYTES_MAX = KEY_BYTES_MAX - 300
@@ -35,6 +38,8 @@ _COPIED_BYTES_PER_US = 4096
 # A request keeps the names of its keys and its messages. They count as work, so that they take at most about 50 MiB.
 _KEPT_BYTES_PER_US = 32
 _FEW_KEYS = 256
+# One request may delete this much in each of the databases.
+_PORTION_BYTES = 1024 * 1024
 # The largest size of a message in its record, without channel and payload.
 _MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
@@ -143,7 +148,8 @@ class Shared:
     - `selected`: the database that the next command uses.
     - `too_new`: the names of commands that the version of the log entry does not have.
     - `has_guards`: false if the version of the log entry is below `versions.WITH_REDIS_GUARDS`.
-    - `splits_messages`: false if it is below `versions.WITH_WORK`. All messages are then one record, of any size.
+    - `keeps_limits`: false if it is below `versions.WITH_WORK`. All messages are then one record, of any size, and
+      `portion` does not look at sizes.
     """
 
     __slots__ = (
@@ -152,13 +158,13 @@ class Shared:
         "_events",
         "committed_ms",
         "has_guards",
+        "keeps_limits",
         "lives_from_ms",
         "messages",
         "now_ms",
         "root",
         "seed",
         "selected",
-        "splits_messages",
         "too_new",
         "view",
         "writes",
@@ -172,7 +178,7 @@ class Shared:
         self.writes = writes
         self.seed = seed
         self.too_new: Container[bytes] = ()
-        self.has_guards = self.splits_messages = True
+        self.has_guards = self.keeps_limits = True
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.messages: list[tuple[bytes, bytes]] = []
@@ -207,6 +213,18 @@ class Shared:
         self.view.put(self.root + SETTINGS, _encode({_EVENTS: letters}))
         self._events = letters
 
+    def portion(self, items: Iterable[T], most: int, size_of: Callable[[T], int]) -> tuple[list[T], bool]:
+        """Return the first items, for a command that deletes a part of them each time, and whether there may be more.
+
+        The part is small enough for one request even if the items are large. Otherwise it would be refused for ever.
+        """
+        taken, size_bytes = [], 0
+        for item in islice(items, most):
+            taken.append(item)
+            if self.keeps_limits and (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
+                return taken, True
+        return taken, len(taken) == most
+
     def publish(self, channel: bytes, payload: bytes) -> None:
         """Send a message to all subscribers of a channel, when the request takes effect."""
         self.view.work.spend(3 + (len(channel) + len(payload)) // _KEPT_BYTES_PER_US)
@@ -217,7 +235,7 @@ class Shared:
         for database in self._databases.values():
             database.save()
         if self.messages:
-            for number, part in enumerate(_parts(self.messages) if self.splits_messages else [self.messages]):
+            for number, part in enumerate(_parts(self.messages) if self.keeps_limits else [self.messages]):
                 self.view.put(self.root + MESSAGES + (b"/%d" % number if number else b""), _encode(part))
 
 

@@ -5,8 +5,6 @@ A key that has expired is hidden from that moment. It is deleted by the next com
 
 from __future__ import annotations
 
-from itertools import islice
-
 from kvstore.model import prefix_end
 from kvstore.redis.database import EXPIRY, GARBAGE, Database
 from kvstore.redis.registry import NO_KEYS, Args, command
@@ -36,7 +34,11 @@ def expire(db: Database, args: Args) -> Reply:
     shared = db.shared
     start = shared.root + EXPIRY
     end = start + (db.now_ms + 1).to_bytes(8, "big")
-    due = [key for key, _ in islice(shared.view.scan(start, end), _EXPIRED_MAX)]
+
+    def size_of(entry: bytes) -> int:
+        return len(shared.view.get(shared.root + entry[len(start) + 8 :]) or b"")
+
+    due, _ = shared.portion((key for key, _ in shared.view.scan(start, end)), _EXPIRED_MAX, size_of)
     for entry in due:
         number, _, name = entry[len(start) + 8 :].partition(b"/")
         shared.database(int(number)).look_again(name)
@@ -51,10 +53,12 @@ def sweep(db: Database, args: Args) -> Reply:
     view, root = db.shared.view, db.shared.root
     for garbage, _ in view.scan(root + GARBAGE, prefix_end(root + GARBAGE)):
         members = members_of(root, garbage[len(root + GARBAGE) :])
-        found = [key for key, _ in islice(view.scan(members, prefix_end(members)), _SWEPT_MAX)]
-        for key in found:
+        found, has_more = db.shared.portion(
+            view.scan(members, prefix_end(members)), _SWEPT_MAX, lambda one: len(one[1])
+        )
+        for key, _ in found:
             view.delete(key)
-        if len(found) < _SWEPT_MAX:
+        if not has_more:
             view.delete(garbage)
         return len(found)
     return 0

@@ -307,13 +307,16 @@ def _all(db: Database) -> list[Database]:
 
 def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
     """Delete the keys of databases, but not more than `most`. Returns whether there may be more."""
+    is_part = most <= FLUSHED_MAX
     for db in databases:
-        found = [key.name for key in islice(db.scan(), most)]
+        sizes = ((key.name, len(key.name) + len(key.value)) for key in db.scan())
+        part, has_more = db.shared.portion(sizes, most, lambda one: one[1] if is_part else 0)
+        found = [name for name, _ in part]
         for name in found:
             key = db.find(name)
             if key is not None:
                 db.remove(key)
-        most -= len(found)
+        most = 0 if has_more else most - len(found)
     return not most
 
 

@@ -154,7 +154,7 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     shared.lives_from_ms = max(now_ms, moment.now_ms)
     shared.too_new = versions.commands_after(view.rules)
     shared.has_guards = view.rules >= versions.WITH_REDIS_GUARDS
-    shared.splits_messages = view.rules >= versions.WITH_WORK
+    shared.keeps_limits = view.rules >= versions.WITH_WORK
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)

@@ -198,6 +198,10 @@ async def test_messages_reach_the_subscribers_of_every_gateway(tmp_path: Path) -
 
         await until(has_all, PATIENCE_S, "four messages")
         assert received == ["news one", "news two", "__keyspace@0__:a set", "__keyevent@0__:set a"]
+        names = [f"{number:03}{'k' * 3600}" for number in range(200)]  # their events need two records
+        await there.mset(dict.fromkeys(names, 1))
+        messages = [await subscribed.get_message(timeout=PATIENCE_S) for _ in range(400)]
+        assert [message["data"] for message in messages[1::2]] == names
         await subscribed.aclose()
 
 

@@ -267,6 +267,27 @@ def test_a_store_with_too_large_a_record_of_messages_can_be_backed_up() -> None:
     assert count == 401
 
 
+@pytest.mark.parametrize(
+    ("making", "before", "chore"),
+    [
+        ("SETRANGE k{0} 1000000 a;PEXPIRE k{0} 5", "PING", "_EXPIRE"),
+        ("SETRANGE k{} 1000000 a", "PING", "_FLUSHDB"),
+        ("HSET h {} " + "a" * 1_000_000, "DEL h", "_SWEEP"),
+    ],
+    ids=["expire", "flush", "sweep"],
+)
+def test_large_values_do_not_stop_the_cleaning_for_ever(making: str, before: str, chore: str) -> None:
+    node = Node()
+    for number in range(36):
+        node.run(block(*making.format(number).split(";")))
+    node.run(block(before))
+    node.now_ms += 10
+    assert node.do(RunCommands(ROOT, (block(chore),)), version=6).answers[0].startswith(answers.REFUSED)
+    for _ in range(19):
+        assert node.run(block(chore))[0].startswith(b":")
+    assert node.keys() == []
+
+
 def test_the_answers_of_all_blocks_fit_into_a_frame() -> None:
     node, large = Node(), Block(0, 3, ((b"GET", b"a"),))
     node.run(block("SET a " + "a" * 1_048_500))
