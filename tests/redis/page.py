@@ -20,11 +20,11 @@ from kvstore.model import (
     REPLACED_BYTES_MAX,
     REPLACED_MAX,
     REQUEST_BYTES_MAX,
-    SCANNED_BYTES_MAX,
     SCANNED_MAX,
     VALUE_BYTES_MAX,
 )
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
+from kvstore.work import WORK_US_MAX
 from tests.cluster.harness import ROOT
 from tests.fakes.gateway import OwnGateway, RedisClient
 from tests.marks import filled
@@ -192,8 +192,11 @@ def limits() -> str:
         "a command, or a whole transaction": f"{REQUEST_BYTES_MAX >> 10:,} KiB, and {COMMANDS_MAX:,} commands",
         "what a command, a transaction or a script writes and deletes": f"{changed}. Each member of a large key is a "
         "record. In a sorted set, it is two",
-        "the work of a command or transaction that writes": f"about a second: {SCANNED_MAX:,} members that it reads, "
-        f"or {SCANNED_BYTES_MAX >> 20} MiB of strings that it reads or makes",
+        "the work of a command or transaction": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
+        f"(architecture.md#work-is-counted-and-cut-into-slices). If it writes, also {SCANNED_MAX:,} members that it "
+        "reads, and about 50 MiB that it makes and replaces",
+        "a pattern": "about 6,000 bytes. With a member of 1 MiB, about 30 bytes",
+        "a message of `PUBLISH`": "1 MiB with its channel",
     }
     return _table("", "at most", rows.items())
 
