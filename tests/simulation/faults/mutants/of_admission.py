@@ -10,12 +10,11 @@ from tests.simulation.faults.nemesis import FAULTS
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
-# An intruder has to come while there is a learner, or after a node has joined and left again. So these runs do
-# little else.
+# An intruder has to come while there is a learner, or after a node has joined and left. So these runs do little else.
 _OTHER_FAULTS = tuple(kind for kind in FAULTS if kind not in ("intruder", "join and leave", "hand over"))
 
 
-@mutant("G12a")
+@mutant("G12a", without=_OTHER_FAULTS)
 def admissions_are_not_checked(patches: Patches) -> None:
     """An unknown node is believed if it names a voter as the signer of its admission."""
     patches.rewrite(proofs, "is_admitted", ("all(_is_signed(*signed) for signed in reversed(to_check))", "True"))
@@ -27,7 +26,7 @@ def old_admissions_count(patches: Patches) -> None:
     patches.rewrite(proofs, "is_admitted", ("if admission.number <= known.number:", "if False:"))
 
 
-@mutant("G12c")
+@mutant("G12c", without=_OTHER_FAULTS)
 def name_and_id_are_enough(patches: Patches) -> None:
     """A node that knows the name and the node id of a member is taken for that member."""
     patches.rewrite(Roster, "judge", ("if credential is None or (", "if True or ("))
@@ -39,7 +38,7 @@ def learners_may_lead(patches: Patches) -> None:
     patches.rewrite(Roster, "may_say", ("return isinstance(message, _OF_LEARNERS) or", "return True or"))
 
 
-@mutant("G13a")
+@mutant("G13a", without=_OTHER_FAULTS)
 def any_term_is_adopted(patches: Patches) -> None:
     """A node jumps to any term that a voter reports, even to the last one."""
     patches.replace(messages, "term_max", lambda _wall_ms: messages.NUMBER_MAX)
