@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import shlex
-import tempfile
 from pathlib import Path
+
+from kvstore.system.private import make_private_directories, private
 
 # An id has 32 characters. More is not read, so a wrong path to a large file does no harm.
 _BYTES_MAX = 100
@@ -65,16 +67,16 @@ class ClusterFile:
 
     def _write(self, cluster_id: str) -> None:
         folder = self._path.parent
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        handle, draft = tempfile.mkstemp(dir=folder, prefix=f".{self._path.name}.")
+        make_private_directories(str(folder))
+        draft = folder / f".{self._path.name}.{secrets.token_hex(4)}"  # another process may write at the same time
         try:
-            with open(handle, "w") as file:
+            with open(draft, "x", opener=private) as file:
                 file.write(f"{cluster_id}\n")
                 file.flush()
-                os.fsync(handle)
+                os.fsync(file.fileno())
             os.replace(draft, self._path)
         finally:
-            Path(draft).unlink(missing_ok=True)
+            draft.unlink(missing_ok=True)
         handle = os.open(folder, os.O_RDONLY)
         try:
             os.fsync(handle)
