@@ -1,7 +1,7 @@
 """`python -m bench aging`: does a request cost more after many deletions, and does the disk shrink?
 
 Two stores of one node each have the same records. One of them has also put and deleted many others. Both get the same
-requests in turn, right after the deletions. The cost is the processor time of the node, with all its threads.
+requests in turn, right after the deletions. The cost is the processor time of the node's loop.
 """
 
 from __future__ import annotations
@@ -60,12 +60,15 @@ class Store:
         self._put([self._random_key() for _ in range(_WAITING)])
 
     def cost_us(self, request: Callable[[Store], object]) -> float:
-        """Return the processor time of the node for one request, in microseconds."""
-        clock = (~self._node.pid << 3) | 2  # Linux's clock of a process, as clock_getcpuclockid(3) returns it
-        began = time.clock_gettime(clock)
+        """Return the processor time of the node's loop for one request, in microseconds."""
+        began_ns = self._loop_ns()
         for _ in range(_REQUESTS):
             request(self)
-        return (time.clock_gettime(clock) - began) / _REQUESTS * 1e6
+        return (self._loop_ns() - began_ns) / _REQUESTS / 1000
+
+    def _loop_ns(self) -> int:
+        # Only the main thread: a compaction that runs at the same time is not a cost of these requests.
+        return int(Path(f"/proc/{self._node.pid}/schedstat").read_text().split()[0])
 
     def disk_mib(self) -> float:
         size_bytes = 0

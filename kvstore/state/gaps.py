@@ -81,7 +81,10 @@ class Gaps:
         bounds = self._bounds
         inside: list[bytes] = []
         # Seldom is a key in a gap. This finds that out without a line of Python for each key.
-        if not any(at & 1 for at in set(map(bisect_right, repeat(bounds), keys))):
+        for at in set(map(bisect_right, repeat(bounds), keys)):
+            if at & 1:
+                break
+        else:
             return inside
         last = b""
         for key in keys:

@@ -493,7 +493,8 @@ class RocksStorage:
             # The puts come last. If the batch has put and deleted a key, that key is then not in a gap.
             for begin, end in batch.ranges:
                 gaps.add(begin, end)
-            gaps.deleted(batch.deleted)
+            if batch.deleted:
+                gaps.deleted(batch.deleted)
             inside = gaps.put(batch.written)
             if inside:
                 self._check_split(inside)
