@@ -30,6 +30,7 @@ from kvstore.gateway.store import (
     INTERNAL_ERROR,
     LOADING,
     NO_REVISION,
+    NOAUTH,
     TIMEOUT_S,
     Answered,
     Store,
@@ -261,7 +262,12 @@ class Connection(asyncio.Protocol):
 
         - If the connection has ever changed something, the client gets another error.
         - Otherwise nothing more runs on it, and it is closed. Commands that have begun get no time to reach the store.
+
+        Clients do the same after `NOAUTH`, and the store may accept the access key again by then. So only a client that
+        has changed nothing, and whose own access key is missing or wrong, gets `NOAUTH`.
         """
+        if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.gateway.own and self.gateway.has_key)):
+            failure = loading("the store refuses the access key that this connection uses [unauthenticated]")
         if not failure.startswith(LOADING):
             return failure
         if self.has_run:
@@ -271,7 +277,7 @@ class Connection(asyncio.Protocol):
 
     def note(self, reply: bytes) -> None:
         """Note the reply to the commands that run now."""
-        self.has_run = self.has_run or (self._may_write and not reply.startswith(LOADING))
+        self.has_run = self.has_run or (self._may_write and not reply.startswith((LOADING, NOAUTH)))
 
     def check_memory(self, more_bytes: int) -> None:
         """Raise `CommandError` if the client's share has no room for this much."""

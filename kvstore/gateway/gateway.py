@@ -92,6 +92,7 @@ class Gateway:
         self._chance = random.Random()  # noqa: S311  # for pauses, cursors and the commands that choose a member
         self._client = connect(own)
         self.own = Store(self._client, REDIS_ROOT, self._chance)
+        self.has_key = own is not None
         self._stores: dict[Credentials, Store] = {}
         self._steps: dict[Store, Steps] = {}
         self._waits: dict[Store, Watches] = {}

@@ -46,8 +46,9 @@ Answered = Callable[[bytes, int], object]
 """Gets the replies, and a revision: whatever has changed since them is newer. If the store did not answer, that is
 `NO_REVISION`, and there is one error."""
 NO_REVISION = -1
-LOADING = b"-LOADING "
+LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 INTERNAL_ERROR = error("ERR internal error; the log of the gateway says more")
+_NO_ACCESS_KEY = ("unauthenticated", "certificate_missing")
 
 
 class Waiting:
@@ -136,7 +137,7 @@ class Store:
         """Take the error of the request that the block was in."""
         if isinstance(failure, OutcomeUnknown) and not waiting.writes:
             waiting.answered(loading(f"the store did not answer: {failure.message}"), NO_REVISION)
-        elif not isinstance(failure, Refused):
+        elif not isinstance(failure, Refused) or failure.code in _NO_ACCESS_KEY:
             waiting.answered(error_reply(failure), NO_REVISION)
         elif is_alone:
             waiting.answered(answers.REFUSED + error_reply(failure)[1:].rstrip(), 0)
@@ -235,7 +236,7 @@ def error_reply(failure: KvError) -> bytes:
     if isinstance(failure, Refused):
         if failure.code == "quota_exceeded":
             return error("OOM command not allowed when used memory > 'maxmemory'.")
-        if failure.code in ("unauthenticated", "certificate_missing"):
+        if failure.code in _NO_ACCESS_KEY:
             return error("NOAUTH Authentication required.")
         if failure.code == "access_denied":
             return error(f"NOPERM {failure.message}")

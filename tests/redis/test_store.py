@@ -10,7 +10,7 @@ from typing import Any, cast
 from unittest import mock
 
 from kvstore.client.client import Client
-from kvstore.errors import Unavailable
+from kvstore.errors import Refused, Unavailable
 from kvstore.gateway.store import NO_REVISION, UNDER_WAY_MAX, Store
 from kvstore.model import Block, CommandsResult, RunCommands
 from tests.fakes.gateway import OwnGateway
@@ -210,3 +210,27 @@ async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() ->
             assert not running.done()
             await answer_next(client, last)
             assert str((await running)[0]).startswith(expected)
+
+
+async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again() -> None:
+    """After `NOAUTH`, redis-py sends its whole pipeline again. By then the gateway may have read a new secret."""
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+
+    async def refuse() -> None:
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_exception(Refused("the secret has ended", code="unauthenticated"))
+
+    for has_key, first, then in (
+        (True, b"INCR", "ERR not run"),
+        (True, b"GET", "LOADING "),
+        (False, b"INCR", "ERR not run"),
+        (False, b"GET", "NOAUTH "),
+    ):
+        gateway.has_key = has_key
+        with gateway.connected() as redis:
+            await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
+            for _ in range(2):
+                replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), refuse())
+                assert str(replies[0]).startswith(then)
+                assert len(gateway.connections) == (then != "LOADING ")
