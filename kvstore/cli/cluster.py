@@ -236,9 +236,10 @@ async def remove_member(client: Client, name: str, timeout_s: float, *, force: b
             if error.code != "cannot_remove_leader" or asyncio.get_running_loop().time() > deadline:
                 raise
         except OutcomeUnknown:
-            members = (await client.status()).members
-            if all(member.name != name for member in members):
-                return members
+            with suppress(KvError):  # this error would say that nothing has changed
+                members = (await client.status()).members
+                if all(member.name != name for member in members):
+                    return members
             raise
         await client.transfer_leader()
         await _until_another_leads(client, name, deadline)

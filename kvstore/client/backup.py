@@ -307,8 +307,10 @@ async def _leases(client: Source) -> dict[int, SavedLease]:
     async def look(lease: int) -> None:
         try:
             status = await client.lease_status(lease)
-        except Refused:  # it has ended since it was listed
-            return
+        except Refused as error:
+            if error.code != "lease_not_found":
+                raise
+            return  # it has ended since it was listed
         leases[lease] = SavedLease(lease, status.ttl_ms, status.remaining_ms)
 
     for at in range(0, len(ids), _LEASES_AT_ONCE):

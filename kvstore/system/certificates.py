@@ -138,7 +138,7 @@ class Kept(Generic[T]):
 def _identity(path: str) -> tuple[int, ...]:
     with suppress(OSError):
         found = os.stat(path)
-        return found.st_ino, found.st_mtime_ns, found.st_size, found.st_mode, found.st_uid
+        return found.st_ino, found.st_mtime_ns, found.st_ctime_ns, found.st_size, found.st_mode, found.st_uid
     return ()
 
 

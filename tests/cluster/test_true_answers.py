@@ -71,6 +71,17 @@ def test_a_backup_that_nobody_has_got_fails(endpoints: str, tmp_path: Path, unre
         assert (ended.returncode, "cannot write standard output" in ended.stderr) == (1, True)
 
 
+@pytest.mark.parametrize(("line", "code"), [("backup -", 1), ("get large", 7)])
+def test_output_that_is_written_in_part_is_a_failure(endpoints: str, tmp_path: Path, line: str, code: int) -> None:
+    """Many containers set PYTHONUNBUFFERED. Then Python's own stream drops what the system does not take at once."""
+    with kvstore.connect_sync(endpoints, timeout_s=PATIENCE_S) as kv:
+        kv.put(b"large", os.urandom(300_000))
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb"):
+        os.set_blocking(writer, False)
+        assert shell(f"PYTHONUNBUFFERED=1 kvstore {line} --timeout 120", endpoints, tmp_path, writer).returncode == code
+
+
 @pytest.mark.parametrize("output", ["> /dev/full", ">&-"])
 def test_a_change_whose_output_is_lost_is_not_reported_as_refused(endpoints: str, tmp_path: Path, output: str) -> None:
     assert shell(f"kvstore add {tmp_path} 1 --timeout 120 {output}", endpoints, tmp_path).returncode == 7

@@ -194,6 +194,18 @@ async def backed_up(path: Path, file: Path) -> kvstore.BackupResult:
             return await back_up(kv, opened, "test")
 
 
+async def test_a_refused_lease_is_not_saved_as_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its records would be deleted soon after a restore."""
+
+    async def refuse(self: kvstore.Client, lease: int) -> None:
+        raise Refused("the secret has ended", code="unauthenticated")
+
+    await fill(tmp_path / "old", Random(1), count=20)
+    monkeypatch.setattr(kvstore.Client, "lease_status", refuse)
+    with pytest.raises(Refused):
+        await backed_up(tmp_path / "old", tmp_path / "backup")
+
+
 def restored(
     file: Path, path: Path, members: tuple[Member, ...] = ALONE, name: str = EMBEDDED_NODE
 ) -> offline.Restored:

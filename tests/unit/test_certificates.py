@@ -129,6 +129,20 @@ def test_renewed_files_are_taken_up_once_they_fit_together(own: CertificateFiles
     assert keeper.errors == []
 
 
+def test_a_file_is_read_again_if_it_keeps_its_size_and_its_time(tmp_path: Path) -> None:
+    """All secrets have the same size, and `cp -p` keeps the time, which is 0 for each file of some packages."""
+    path, now_s = tmp_path / "secret", 0.0
+    path.write_text("old")
+    os.utime(path, (0, 0))
+    kept = Kept((str(path),), path.read_text, print, lambda: now_s)
+    changed_ns = path.stat().st_ctime_ns
+    while path.stat().st_ctime_ns == changed_ns:  # the clock of a file system has steps
+        path.write_text("new")
+        os.utime(path, (0, 0))
+    now_s += LOOK_S
+    assert kept.get() == "new"
+
+
 def test_wrong_files_change_nothing_and_are_reported_once(own: CertificateFiles, pki: Pki) -> None:
     keeper = Keeper(own)
     first = keeper.kept.get()

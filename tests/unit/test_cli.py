@@ -348,6 +348,19 @@ async def test_a_leader_hands_over_only_if_its_removal_is_possible() -> None:
     assert leading.asked == ["remove n1", "transfer", "remove n1"]
 
 
+async def test_a_removal_that_may_have_happened_is_not_reported_as_unavailable() -> None:
+    """`Unavailable` would say that nothing has changed."""
+
+    class Lost(Leading):
+        async def status(self) -> model.NodeStatus:
+            if self.asked:
+                raise Unavailable("no node answers")
+            return await super().status()
+
+    with pytest.raises(OutcomeUnknown):
+        await cluster.remove_member(cast(Client, Lost(OutcomeUnknown("no answer"))), "n1", 5.0)
+
+
 def test_the_status_as_json_has_every_field_of_a_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
