@@ -2,7 +2,8 @@
 
 The setup, the body and the teardown of a test have a limit each, and so has the end of the process. So a limit also
 holds after a test has failed, and while its event loop is closed. When a limit has passed, standard error gets the name
-of the test, its failure if it had one, and the stacks of all tasks and threads. Then the process ends with exit code 1.
+of the test, its failure if it had one, and the stacks of all tasks and threads. Then the process ends with exit code 1,
+and so do the processes that it has started.
 
 A thread does this, because a signal does not wake uvloop. If that thread cannot run either, `faulthandler` takes over.
 """
@@ -14,10 +15,12 @@ import faulthandler
 import gc
 import math
 import os
+import signal
 import threading
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
@@ -103,7 +106,17 @@ class _Watchdog:
                 if type(task) is asyncio.Task and not task.done():
                     print(f"Task {task.get_name()} (most recent call last):", *_awaits(task), sep="\n", file=out)
         faulthandler.dump_traceback(self._stderr)
+        _kill_children(os.getpid())
         os._exit(1)
+
+
+def _kill_children(parent: int) -> None:
+    """Kill all processes below this one. Otherwise the nodes of a test would run for ever."""
+    for status in Path("/proc").glob("[0-9]*/status"):
+        with suppress(OSError):  # it has ended meanwhile
+            if b"\nPPid:\t%d\n" % parent in status.read_bytes():
+                _kill_children(child := int(status.parent.name))
+                os.kill(child, signal.SIGKILL)
 
 
 # Tests may replace the functions of `time`.

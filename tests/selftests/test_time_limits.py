@@ -18,7 +18,7 @@ from tests.services.shop import Shop
 from tests.stores import embedded_store
 
 FAILS_AND_HANGS = """
-import asyncio, pytest
+import asyncio, os, pytest, subprocess
 
 async def waits_for_ever():
     await asyncio.Event().wait()
@@ -32,6 +32,8 @@ def hangs_at_its_end():
     asyncio.run(stop())
 
 def test_it(hangs_at_its_end):
+    os.mkfifo("alive")
+    subprocess.Popen(["sleep", "300"], stdout=os.open("alive", os.O_RDWR), start_new_session=True)
     raise ValueError("the first cause")
 """
 
@@ -46,6 +48,11 @@ def test_a_teardown_that_hangs_after_a_failure_ends_with_both_reasons(tmp_path: 
     assert ended.returncode == 1
     for part in ("TIME LIMIT: The teardown of test_it.py::test_it", "the first cause", "in waits_for_ever"):
         assert part in ended.stderr
+    with open(os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as alive:
+        deadline_s = time.monotonic() + PATIENCE_S
+        while alive.read(1) is None:  # it is empty, and a process still has it open
+            assert time.monotonic() < deadline_s, "a process of the test has outlived it"
+            time.sleep(0.01)
 
 
 def test_a_listener_that_is_left_open_fails_the_test() -> None:
