@@ -309,9 +309,9 @@ def test_the_version_is_printed_even_if_the_package_is_not_installed(
 
 def test_the_status_marks_a_node_that_answers_at_the_address_of_another() -> None:
     node = model.Member("p4", "h:1", "h:2", "1", True)
-    row = cluster._status_row(node, Refused("another node, n1, answers at h:2", code="wrong_node"))
+    row = cluster._status_row(node, Refused("another node, n1, answers at h:2", code="wrong_node"), {})
     assert row == ("p4", "h:2", "another node", "", "", "", "", "", "", "another node, n1, answers at h:2")
-    assert cluster._status_row(node, Unavailable("gone", code="timeout"))[2::7] == ("unreachable", "timeout")
+    assert cluster._status_row(node, Unavailable("gone", code="timeout"), {})[2::7] == ("unreachable", "timeout")
 
 
 class Leading:
