@@ -379,6 +379,7 @@ def test_the_status_as_json_has_every_field_of_a_node(
         "members": [msgspec.structs.asdict(node) for node in nodes],
         "peers": [msgspec.structs.asdict(peer)],
         "alarms": ["quota", "b"],
+        "ancestors": [],
     }
     assert first["member"] == msgspec.structs.asdict(nodes[0])
     assert (second["status"], second["error"]) == (None, {"code": "timeout", "message": "no answer"})
