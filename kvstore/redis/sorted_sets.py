@@ -122,9 +122,10 @@ def zrandmember(db: Database, args: Args) -> Reply:
         raise CommandError("ERR value is out of range")
     key = db.find(args[0], Kind.SORTED_SET)
     found = [] if key is None else key.table.choose_many(wanted, db.shared.random, MEMBER)
+    chosen = db.shared.view.work.each(found, 2)
     if with_scores:
-        return Pairs([(name[len(MEMBER) :], unpack(packed)) for name, packed in found])
-    return [name[len(MEMBER) :] for name, _ in found]
+        return Pairs([(name[len(MEMBER) :], unpack(packed)) for name, packed in chosen])
+    return [name[len(MEMBER) :] for name, _ in chosen]
 
 
 @command("ZSCAN", -3)

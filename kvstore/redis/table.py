@@ -235,7 +235,9 @@ class Table:
             members = list(self.scan(start))
             if count < 0:
                 self._view.spend(-count // _REPEATED_PER_STEP)
-                return [members[int(random() * len(members))] for _ in paced(range(-count), 1)]
+                repeated = [members[int(random() * len(members))] for _ in paced(range(-count), 1)]
+                self._view.work.spend(sum([len(name) for name, _ in repeated]) // _BYTES_PER_US)  # callers copy them
+                return repeated
             for at in paced(range(min(count, len(members))), 1):
                 other = at + int(random() * (len(members) - at))
                 members[at], members[other] = members[other], members[at]

@@ -41,7 +41,6 @@ from kvstore.state.layout import (
     TERMINATOR,
     WHOLE_RECORD,
     WITHIN_BATCH,
-    BatchRecord,
     Epoch,
     Position,
     check_format,
@@ -92,7 +91,7 @@ _STEPS_MAX = 8
 # The work to begin a scan, and to find an older record of a key.
 _SEEK_US, _PAST_RECORD_US = 20, 100
 # The work to search through a batch of history, and to pass in a scan the changes that it names.
-_EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 16, 2
+_EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
 # If a request writes more records, it is cheaper to sort the changed keys anew than to insert each of them.
 _INSERTED_MAX = 256
 # The storage writes an entry in one step, which cannot pause. With sorted keys, a large entry needs half the time.
@@ -101,6 +100,7 @@ _PACED_BYTES = 1024 * 1024
 
 _key_of = itemgetter(0)
 _Count = Callable[[int], None]
+_IndexedBatch = tuple[layout.Events, dict[object, list[int]]]
 
 
 def _uncounted(_cost_us: int) -> None:
@@ -153,7 +153,7 @@ class Records:
         self._cold: dict[bytes, bytes] = {}
         self._hot_bytes = 0
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
-        self._batches: dict[bytes, BatchRecord] = {}
+        self._batches: dict[bytes, _IndexedBatch] = {}
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
             self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
@@ -272,7 +272,9 @@ class Records:
                 pace(2 + len(pair[1]) // BYTES_PER_US)
 
     def changes_since(self, revision: int) -> Iterator[int]:
-        """Yield the stored size of each batch of history that begins after `revision`. All replicas have the same."""
+        """Yield the stored size of each batch of history from that of `revision` on. All replicas have the same."""
+        for _, encoded in islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1):
+            yield len(encoded)
         for _, encoded in self._storage.scan(HISTORY + pack_u64(revision + 1), family_end(HISTORY)):
             yield len(encoded)
 
@@ -280,13 +282,13 @@ class Records:
         """Return the epochs that may have a record which ended after `revision`."""
         return self.epochs[max(0, bisect_right(self._first_revisions, revision + 1) - 1) :]
 
-    def _replaced_in(self, epoch: Epoch, key: bytes, revision: int, count: _Count = pace) -> bytes | None:
+    def _replaced_in(self, epoch: Epoch, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
         prefix = replaced_prefix(epoch.id) + escape(key) + TERMINATOR
         for _, entry in self._storage.scan(prefix, prefix + pack_u64(revision + 1), reverse=True):
             return self._held(key, entry, revision, count)
         return None
 
-    def _held(self, key: bytes, entry: bytes, revision: int, count: _Count = pace) -> bytes | None:
+    def _held(self, key: bytes, entry: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
         """Return the record of an `i` entry if it was there at `revision`. It must not have begun later."""
         entry_format, kind, ended = unpack_ended(entry)
         check_format(entry_format)
@@ -360,28 +362,29 @@ class Records:
                 yield key, packed
 
     def _within_batch(self, key: bytes, revision: int, count: _Count) -> bytes | None:
-        events = self._batch_at(revision).events
-        count(len(events) // _EVENT_SLOTS_PER_US)
+        events, slots = self._batch_at(revision)
+        count(len(events) // _EVENT_SLOTS_PER_US)  # even if the batch is cached, because another replica may lack it
         found: bytes | None = None
-        for at in range(0, len(events), 3):
-            if events[at] == key:
-                if events[at + 1] > revision:  # type: ignore[operator]
-                    break
-                content = events[at + 2]
-                assert content is not None, "an event that was replaced within its batch has no record"
-                found = content if isinstance(content, bytes) else None
+        for at in slots.get(key, ()):
+            if events[at + 1] > revision:  # type: ignore[operator]
+                break
+            content = events[at + 2]
+            assert content is not None, "an event that was replaced within its batch has no record"
+            found = content if isinstance(content, bytes) else None
         return found
 
-    def _batch_at(self, revision: int) -> BatchRecord:
-        """Return the batch of the log entry that made `revision`."""
+    def _batch_at(self, revision: int) -> _IndexedBatch:
+        """Return the events of the log entry that made `revision`, and for each key the places of its events."""
         for batch_key, encoded in self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True):
             batch = self._batches.get(batch_key)
             if batch is None:
                 if len(self._batches) >= _BATCHES_CACHED:
                     self._batches.clear()
-                batch = layout.decode_batch_record(encoded)
-                check_format(batch.format)
-                self._batches[batch_key] = batch
+                record = layout.decode_batch_record(encoded)
+                check_format(record.format)
+                batch = self._batches[batch_key] = record.events, {}
+                for at in range(0, len(record.events), 3):
+                    batch[1].setdefault(record.events[at], []).append(at)
             return batch
         raise AssertionError(f"no batch in history made revision {revision}")
 
@@ -705,7 +708,7 @@ class ReadView(Overlay):
             if base.revision == revision:
                 return base.get(key)
             pace(_SEEK_US)
-            return base.get_at(key, revision, pace)
+            return base.get_at(key, revision)
 
         self.get = get
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import weakref
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from kvstore.model import Block, Delete, Put, Range, RunCommands, Txn
 from kvstore.redis import answers
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
+from tests.patience import PATIENCE_S
 from tests.redis.test_state import ROOT, Node, block
 from tests.state_model import decoded, entry
 
@@ -95,6 +97,7 @@ def test_slices_keep_nothing_of_a_job_and_survive_its_error() -> None:
         ["ZADD zset " + numbers(20_000, "{0} a")],
         ["BITFIELD bits" + " INCRBY u8 0 1" * 10_000],
         ["SORT set BY *" + "a" * 10_000],
+        ["ZADD zset 1 " + "a" * 100_000, "ZRANDMEMBER zset -1000"],
         ["SSCAN set 0 MATCH " + "*a" * 10_000],
         ["HINCRBYFLOAT hash a 1", "HSET hash b 0." + "1" * 100_000 + "x", *["HINCRBYFLOAT hash b 1"] * 100],
     ],
@@ -228,16 +231,19 @@ def test_a_paused_read_stays_at_its_revision(kind: str, monkeypatch: pytest.Monk
 
 
 async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
-    async with kvstore.open_embedded(tmp_path) as kv:
+    async with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv:
+        node = kv._connector_here.node
         await kv.run_commands(RunCommands(ROOT, (block("SADD s " + numbers(1000)),)), writes=True)
         for writes in (True, False):
-            long = kv.run_commands(RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50),)), writes=writes)
-            answered = 0
-            while not long.done():
-                await (kv.get(b"a", level="local") if writes else kv.put(b"a", b""))
-                answered += 1
-            assert long.result().answers == (b":1000\r\n",)
-            assert answered > 1
+            request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50),))
+            long = kv.run_commands(request, writes=writes, timeout=PATIENCE_S)
+            while writes and not node.machine.is_applying:
+                assert not long.done(), "the entry was applied without a pause"
+                await asyncio.sleep(0)
+            for _ in range(3):
+                await kv.get(b"a", level="local")
+            assert not long.done()
+            assert (await long).answers == (b":1000\r\n",)
         assert (await kv.status(digest=True)).digest
 
 
