@@ -560,7 +560,11 @@ class RaftNode:
             if "prevLogIdx" not in m:
                 self._replicas.needs_snapshot(peer)
                 return
-            m["entries"] = self._wal.loaded(m["entries"])
+            offered = m["entries"]
+            m["entries"] = self._wal.loaded(self._wal.loadable_at_once(offered))
+            if len(m["entries"]) < len(offered):
+                self._engine.set_next_index(peer, m["entries"][-1][1] + 1)
+                self._replicas.pause(peer)
             if not self._outbox.add_append(peer, m, needs if self._sole_voter else 0):
                 self._replicas.pause(peer)
         elif kind == "request_vote":

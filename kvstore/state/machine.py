@@ -81,6 +81,9 @@ MEMBERS = 17
 # The machine asks for a flush after at most this many requests or bytes, so that a restart has little to replay.
 FLUSH_REQUESTS = 50_000
 FLUSH_BYTES = 64 * 1024 * 1024
+# It also asks after this many compactions of history. Each one deletes ranges that cover those before it, and until a
+# flush, RocksDB's time and memory for them grow with the square of their number.
+_FLUSH_COMPACTIONS = 50
 
 # How often log time must be written while there are leases. If all nodes restart, or another one leads, leases may last
 # longer by this time. One entry in five seconds costs an idle cluster almost nothing.
@@ -371,6 +374,7 @@ class Machine:
         self._feed.committed(view, replaced_bytes)
         if position.compacted_revision > self._position.compacted_revision:
             self._storage.reclaim(self.size_bytes)  # a deleted record takes its space until its history is compacted
+            self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_COMPACTIONS
         self._position = position
         self._version = view.version
         self._access = view.access

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.errors import KvError, StartupError
 from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.log.record_format import payload_of
 from kvstore.raft.node import RaftNode
 from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
 from tests.raft_cluster import Cluster
@@ -126,6 +127,29 @@ def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypa
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
     assert (len(snapshots), leader.status().alarms) == (1, ())
     assert wal.size_bytes < 50_000
+
+
+def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a log of small entries would hold the leader's loop for half a second at a time."""
+    monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr("kvstore.raft.log.wal.LOADED_AT_ONCE_MAX", 4, raising=False)
+    cluster = Cluster()
+    cluster.start("a", "b")
+    leader, wal = cluster.lead("a"), cluster.wal("a")
+    for number in range(30):
+        cluster.commit(str(number))
+    wal.unload_before(leader.machine.applied_index)
+    read, end_turn = [0], leader._outbox.end_turn
+
+    def counted(seed: int, record: bytes, position: int) -> bytes | None:
+        read[-1] += 1
+        return payload_of(seed, record, position)
+
+    monkeypatch.setattr("kvstore.raft.log.wal.payload_of", counted)
+    monkeypatch.setattr(leader._outbox, "end_turn", lambda: (end_turn(), read.append(0)))
+    cluster.start("c")
+    cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)
+    assert max(read) == 4
 
 
 def test_a_peer_whose_link_is_too_slow_raises_an_alarm_and_bounds_the_log(monkeypatch: pytest.MonkeyPatch) -> None:

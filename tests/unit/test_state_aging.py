@@ -255,3 +255,12 @@ def test_ended_leases_and_sessions_do_not_wait_in_memory_for_their_deadline() ->
         deadlines.add(1000, ended)
     assert len(deadlines._heap) < 2000
     assert deadlines.due(2000) == 7
+
+
+def test_compactions_of_a_quiet_store_do_not_pile_up_in_the_memtable() -> None:
+    """Each one deletes ranges that cover those before it. RocksDB's work grows with the square of their number."""
+    node = StateNode()
+    for _ in range(64):
+        node.do(Put(b"key", b"value"))
+        node.do(Compact(node.machine.revision))
+    assert node.machine.flush_due()

@@ -59,6 +59,8 @@ from kvstore.system.shortage import lacked_by
 SEGMENT_BYTES = 64 * 1024 * 1024
 # The log is longer than this only while a peer catches up. Then the older payloads are only on the disk.
 MEMORY_BYTES_MAX = 256 * 1024 * 1024
+# To read an entry from the disk takes about 10 us, and the loop waits for it.
+LOADED_AT_ONCE_MAX = 2048
 # More than the header of a segment, which has two names and six numbers.
 _HEADER_BYTES_MAX = 4096
 _SUFFIX = ".wal"
@@ -167,6 +169,11 @@ class Wal:
         """Return the size of the log on the disk from an entry on. If that entry was dropped, from the first one."""
         at = max(index - self.first_index, 0)
         return self.position - self._positions[at] if at < len(self._positions) else 0
+
+    def loadable_at_once(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
+        """Return the beginning of a slice of `entries` that `loaded` can read in one turn. Mostly that is all of it."""
+        is_long = len(entries) > LOADED_AT_ONCE_MAX and entries[0][1] < self._loaded_from
+        return entries[:LOADED_AT_ONCE_MAX] if is_long else entries
 
     def loaded(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
         """Return a slice of `entries` with all its payloads, also those that were unloaded. Raises OSError."""
