@@ -21,6 +21,7 @@ try:
     from services.options import check_options, drop_output, print_done
     from services.private_files import url_with_key
     from services.problems import Problem
+    from services.store.connecting import connect_service
     from services.tools.demo.flash_sale_command import flash_sale
     from services.web.limits import Allowance
     from services.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, is_loopback, run_service
@@ -424,7 +425,7 @@ def create_staff(
         from services.web.tokens import Role
 
         check_length(password)
-        async with kvstore.connect(endpoints) as store:
+        async with connect_service(endpoints, is_command=True) as store:
             return (await create_account(store, email, password, name, age, Role(role), replace=replace)).id
 
     print_done(f"{role} account {uvloop.run(create())} for {email}")
@@ -503,7 +504,7 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
     async def rotated() -> str:
         from services.users.service import rotate_keys as rotate
 
-        async with kvstore.connect(endpoints) as store:
+        async with connect_service(endpoints, is_command=True) as store:
             return await rotate(store, drop_old=drop_old)
 
     print_done(f"Within a minute, all processes sign tokens with key {uvloop.run(rotated())}.")

@@ -12,6 +12,7 @@ from aiohttp import web
 
 import kvstore
 from services.private_files import secret, secret_file
+from services.store.connecting import connect_service
 from services.store.master_keys import MASTER_KEY, add_master_key, is_missing
 from services.store.personal_data import personal_data
 
@@ -78,7 +79,7 @@ async def begin_to_encrypt(endpoints: str) -> str:
             f"{secret_file(MASTER_KEY)} was made. Copy it to each machine that runs a service, into the same place. "
             "Also keep a copy in a safe place. Then run this command again."
         )
-    async with kvstore.connect(endpoints) as store:
+    async with connect_service(endpoints, is_command=True) as store:
         personal = personal_data(store)
         if await personal.look() is None and await personal.begin():
             return (
@@ -90,7 +91,7 @@ async def begin_to_encrypt(endpoints: str) -> str:
 
 async def rotate_master_key(endpoints: str) -> str:
     """Protect the shop's keys with a new master key. Returns what to tell the operator."""
-    async with kvstore.connect(endpoints) as store:
+    async with connect_service(endpoints, is_command=True) as store:
         personal = personal_data(store)
         await personal.check_encrypted()
         path = add_master_key()

@@ -23,6 +23,7 @@ _PASSING: Final = {
     "quota_exceeded": STORE_FULL,
     "too_many_leases": STORE_FULL,
     "too_many_sessions": "store_unavailable",
+    "wrong_cluster": "store_unavailable",  # until the right cluster is back, or a person agrees to this one
 }
 # A request or a step that meets a lost lease is tried again with new ones (`leases.py`). Here, that has failed as well.
 _OF_LEASES: Final = dict.fromkeys(("lease_not_found", "lease_full"), "store_unavailable")

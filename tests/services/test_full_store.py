@@ -176,6 +176,7 @@ async def test_steps_wait_for_room_and_are_not_parked(
         ("quota_exceeded", "store_full"),
         ("too_many_leases", "store_full"),
         ("too_many_sessions", "store_unavailable"),
+        ("wrong_cluster", "store_unavailable"),
         ("revision_compacted", "contended"),
         ("conflict", "contended"),
         ("lease_not_found", "store_unavailable"),

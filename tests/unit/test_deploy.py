@@ -294,3 +294,10 @@ def test_each_alert_has_a_story_that_ends_with_it() -> None:
 
 def test_the_stories_of_the_alerts_come_true() -> None:
     run(tool("promtool", "prometheus"), "test", "rules", "alerts_test.yaml", cwd=ALERTS.parent)
+
+
+@pytest.mark.parametrize("name", ["backup", "redis"])
+def test_programs_beside_the_shop_remember_their_cluster(name: str) -> None:
+    """Otherwise the backups of an empty cluster would push out the last good ones, night after night."""
+    assert f"cluster_file=/var/lib/kvstore-{name}/" in (UNITS / f"{name}.env").read_text()
+    assert f"StateDirectory=kvstore-{name}\n" in (UNITS / f"kvstore-{name}.service").read_text()

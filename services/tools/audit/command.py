@@ -17,6 +17,7 @@ from rich.text import Text
 import kvstore
 from services.payments.loading import OpenProvider
 from services.payments.provider import Books, Provider, ProviderUnknown
+from services.store.connecting import connect_service
 from services.tools.audit.findings import CODES
 from services.tools.audit.run import CannotAudit, Report, audit
 from services.web.connections import outgoing
@@ -30,7 +31,10 @@ async def run_audit(endpoints: str, open_provider: OpenProvider | None, *, as_js
     """Run the auditor, and print its report. Returns the exit code: 0 no violation, 1 violations, 2 the audit
     failed."""
     try:
-        async with kvstore.connect(endpoints) as store, aiohttp.ClientSession(connector=outgoing()) as session:
+        async with (
+            connect_service(endpoints, is_command=True) as store,
+            aiohttp.ClientSession(connector=outgoing()) as session,
+        ):
             books = _books(open_provider(session)) if open_provider is not None else None
             console = Console(stderr=True)
             columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
