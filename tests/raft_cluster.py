@@ -140,6 +140,7 @@ class Cluster:
         self.nodes: dict[str, RaftNode] = {}
         self.logs: dict[str, Lines] = {}
         self.listens = listens
+        self.cluster_id = "cluster"
 
     def disk(self, name: str) -> FaultyFiles:
         return self.files.setdefault(name, FaultyFiles(random.Random(self.chance.random())))
@@ -160,7 +161,7 @@ class Cluster:
             files = self.disk(name)
             config = RaftConfig(
                 name=called or name,
-                cluster_id="cluster",
+                cluster_id=self.cluster_id,
                 listen_address=(addresses or {}).get(name, f"{name}:1") if self.listens else "",
                 members=(members or self.members).members,
                 heartbeat_ms=100,

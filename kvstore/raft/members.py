@@ -49,12 +49,13 @@ class Credential(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True):
-    """Programs before version 7 ignore the last two fields."""
+    """Programs before version 7 ignore the last three fields."""
 
     format: int
     members: tuple[Member, ...]
     number: int = 0
     credentials: tuple[Credential, ...] = ()
+    cluster_id: str = ""
 
 
 class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
@@ -66,13 +67,14 @@ class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
 class Configuration(msgspec.Struct, frozen=True):
     """The members, sorted by name.
 
-    `number` counts the configurations since the members' keys were first recorded; 0 before that. The changes below
-    return only members. `proofs.certified` adds the rest.
+    `number` counts the configurations since the members' keys were first recorded; 0 before that. `cluster_id` is the
+    cluster that has recorded them. The changes below return only members. `proofs.certified` adds the rest.
     """
 
     members: tuple[Member, ...] = ()
     number: int = 0
     credentials: tuple[Credential, ...] = ()
+    cluster_id: str = ""
 
     @staticmethod
     def of(members: Iterable[Member]) -> Configuration:
@@ -90,10 +92,16 @@ class Configuration(msgspec.Struct, frozen=True):
             stored = msgspec.msgpack.decode(payload, type=_Stored)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise MalformedConfiguration(str(error)) from None
-        return Configuration(Configuration.of(stored.members).members, stored.number, stored.credentials)
+        members = Configuration.of(stored.members).members
+        return Configuration(members, stored.number, stored.credentials, stored.cluster_id)
 
     def encode(self) -> bytes:
-        return msgspec.msgpack.encode(_Stored(CONFIGURATION_FORMAT, self.members, self.number, self.credentials))
+        stored = _Stored(CONFIGURATION_FORMAT, self.members, self.number, self.credentials, self.cluster_id)
+        return msgspec.msgpack.encode(stored)
+
+    def within(self, cluster_id: str) -> Configuration:
+        """Return this configuration, without its keys if another cluster has recorded them."""
+        return self if self.cluster_id == cluster_id else Configuration(self.members)
 
     def entry(self) -> bytes:
         """Return the log entry that puts this configuration in force."""

@@ -130,6 +130,5 @@ def certified(
             chain = (*leader.admissions, key.admit(leader.cluster_id, credential.key, number))
             credential = msgspec.structs.replace(credential, admissions=chain[-CHAIN_MAX:])
         credentials.append(credential)
-    if (after.members, tuple(credentials)) == (before.members, before.credentials):
-        return before
-    return Configuration(after.members, number, tuple(credentials))
+    made = Configuration(after.members, before.number, tuple(credentials), leader.cluster_id)
+    return before if made == before else msgspec.structs.replace(made, number=number)

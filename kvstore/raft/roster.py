@@ -16,6 +16,9 @@ that was committed before, including the removal of its predecessor. So its vote
 older than version 7. Nobody can prove anything then. So an unknown name is accepted, and a known name with another id
 if it claims to be newer than our configuration (`member_at`). But an unknown name is only listened to while this node
 hears no other leader.
+
+The log of a recovered cluster begins with the configurations of its ancestor. A node that joins passes through them.
+They count as configurations without keys, because no admission of the new cluster leads back to them.
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ class Roster:
     ) -> None:
         """Replace the configuration in force, and the committed one. Each comes with a place (term, index) in the log
         at which it holds."""
+        members, committed = members.within(self.own.cluster_id), committed.within(self.own.cluster_id)
         self._members, self._members_at = members, at
         self._committed, self._committed_at = committed, committed_at
         name, node_id = self.own.name, self.own.node_id

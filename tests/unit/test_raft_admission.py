@@ -13,6 +13,7 @@ from kvstore.embedded import LibraryLog
 from kvstore.errors import StartupError
 from kvstore.model import Checkpoint, Member
 from kvstore.raft import proofs
+from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import MEMBERS_MAX, Configuration
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
@@ -207,6 +208,27 @@ def test_a_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: 
     cluster.until(lambda: has_caught_up(away, leader), within_s=30.0)
     assert cluster.has_logged("c", "installing a snapshot") == needs_snapshot
     assert [member.name for member in away.members] == ["c", "f", "g"]
+
+
+def test_a_node_joins_a_recovered_cluster_whose_log_begins_without_the_survivor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """On its way through the log, the new node meets the keys of the ancestor. Nothing of today leads back to them."""
+    monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
+    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_TURN_BYTES_MAX", 8192)
+    cluster, leader = identified()
+    cluster.commit(*["x" * 1000] * 30)  # more than a node gets in one turn
+    own = join(cluster, leader, "d").members[-1]
+    for name in "abcd":
+        cluster.crash(name)
+    cluster.cluster_id = "recovered"  # the same steps as in `kvstore recover`
+    wal = Wal.open(cluster.disk("d"), "/data/wal", node_id="")
+    wal.set_term(wal.term + 1, None)
+    wal.append(Configuration((own,)).entry(), wal.last_index + 1, wal.term)
+    wal.close()
+    cluster.start("d")
+    cluster.commit("recovered")
+    join(cluster, cluster.elect(), "e")
 
 
 def test_a_node_that_has_missed_a_promotion_follows_the_new_voter() -> None:
