@@ -67,7 +67,7 @@ class RaftNode:
 
     - `machine`: the state machine. A snapshot install replaces everything in it, so do not keep parts of it.
     - `on_leadership(leads)`, `on_applied()`, `on_fatal(error)`: callbacks that may be replaced. `on_applied` is called
-      after each turn that applied something.
+      after each turn that applied something, and after a snapshot was installed.
     """
 
     def __init__(
@@ -731,6 +731,7 @@ class RaftNode:
             self._apply_members()
             for member in self.members:
                 self._replicas.connect(member.name)
+            self.on_applied()  # the snapshot may have ended rights, and no entry need follow it
         finish(None)
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()

@@ -196,6 +196,11 @@ class Access:
         names = self.by_name.keys() | before.by_name.keys()
         return sorted(name for name in names if self.by_name.get(name) != before.by_name.get(name))
 
+    def may_end_rights_of(self, before: Access) -> bool:
+        """Return whether anything has changed since `before`, except that further keys were added."""
+        is_changed = any(self.by_name.get(name) != key for name, key in before.by_name.items())
+        return is_changed or self.is_open != before.is_open or self.revoked != before.revoked
+
     def prepare(self, batch: Batch, before: Access) -> None:
         """Put all changes since `before` into the write batch of the storage."""
         for name in self.changed_since(before):

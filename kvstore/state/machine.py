@@ -345,8 +345,8 @@ class Machine:
         sessions.prepare(batch)
         if view.access is not self._access:
             view.access.prepare(batch, self._access)
-            if view.access.revoked != self._access.revoked:
-                # Flush soon. Otherwise a restarted node would accept the certificates until it hears from a leader.
+            if view.access.may_end_rights_of(self._access):
+                # Flush soon. Otherwise a restarted node would grant these rights again until it hears from a leader.
                 self._unflushed_requests += FLUSH_REQUESTS
         position = Position(
             FORMAT,

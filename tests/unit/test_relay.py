@@ -311,6 +311,25 @@ def test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_
         assert cluster.nodes["n1"].machine.revision == 1
 
 
+def test_a_revocation_that_comes_in_a_snapshot_holds_at_once(pki: Pki) -> None:
+    """No further entry follows the snapshot."""
+    with running(Cluster(pki)) as cluster:
+        leader, away = cluster.nodes["n1"], cluster.nodes["n3"]
+        cluster.until(lambda: away.machine.version >= 7)
+        for other in ("n1", "n2"):
+            cluster.network.cut(other, "n3")
+        cluster.time.advance(10.0)
+        kv = cluster.client("n1")
+        for before_s in range(1, 6):
+            cluster.do(kv.certificates_revoke("thief", before_s))
+        leader.raft._wal.drop_before(leader.machine.flush(), 0)
+        cluster.network.heal()
+        cluster.until(lambda: away.machine.access.revoked)
+        assert "installing a snapshot" in cast(RecordingLog, away._log).names()
+        assert away._env.tls is not None
+        assert away._env.tls.trust._revoked == {"thief": 5}
+
+
 def test_the_address_of_the_leader_may_lead_to_another_node(cluster: Cluster) -> None:
     """As through a tunnel whose end on this machine has the address that the leader has on its own."""
     entry = cluster.network.listeners["127.0.0.2:7420"]

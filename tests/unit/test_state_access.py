@@ -70,6 +70,21 @@ class Setup(StateNode):
         return "" if refused is None else code_of(decoded([refused])[0])
 
 
+def test_a_right_that_ends_is_flushed_soon() -> None:
+    """Otherwise it is back after a crash, until the node hears from a leader. A further key needs no flush."""
+    setup = Setup(is_open=True)
+    for request, is_due in (
+        (SetAccess("ops", admin=True, **NEW), True),
+        (SetAccess("shop", read=(b"",), **NEW), False),
+        (SetAccess("shop", False, read=(b"order/",)), True),
+        (RemoveAccess("shop"), True),
+        (model.RevokeCertificates("thief", 1), True),
+    ):
+        setup.machine.flush()
+        assert code_of(setup.sent(request, NODE)) == ""
+        assert setup.machine.flush_due() == is_due, request
+
+
 def test_without_access_keys_everybody_may_do_everything() -> None:
     setup = Setup(is_open=True)
     assert code_of(setup.sent(Put(b"a", b"1"))) == code_of(setup.sent(model.Compact(1))) == ""
