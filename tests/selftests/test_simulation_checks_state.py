@@ -225,7 +225,7 @@ def test_an_acknowledged_request_executes(monkeypatch: pytest.MonkeyPatch) -> No
     session = requests.open()
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
     requests.apply(session, 2, 2, model.Put(b"key", b"value"))
-    monkeypatch.setattr(Sessions, "admit", lambda self, item, owner: self.by_id[item.session])
+    monkeypatch.setattr(Sessions, "admit", lambda self, item, *_: self.by_id[item.session])
     with breaks("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 

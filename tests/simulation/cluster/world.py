@@ -510,9 +510,11 @@ def _has_not_heard_of_its_removal(machine: Machine) -> bool:
     """Return whether this node runs, was removed, and cannot know it. It was a member in the state that it has applied,
     or a voter by its log. A learner that has not applied its own joining does not count, as it may still be joining."""
     node = machine.node
-    if node is None or node.raft.failure is not None or machine.name not in member_names(node.raft.members):
+    if node is None or node.raft.failure is not None:
         return False
     applied = node.machine.members
+    if machine.name not in member_names(node.raft.members):  # its log has the removal, but not that it is committed
+        return bool(applied) and Configuration.decode(applied).holds(machine.name, node.raft.node_id)
     return any(member.name == machine.name and member.voter for member in node.raft.members) or (
         bool(applied) and Configuration.decode(applied).get(machine.name) is not None
     )

@@ -148,6 +148,6 @@ def leader_removes_itself(patches: Patches) -> None:
 
 @mutant("G9e")
 def removed_node_is_not_told(patches: Patches) -> None:
-    """A removed node asks for pre-votes, and nobody tells it that it was removed."""
+    """A removed node never learns that it was removed."""
     patches.rewrite(Guard, "_pre_vote", ("granted, removed))]", "granted, False))]"))
     patches.replace(Roster, "is_removed_by", lambda _self, _peer, _code: False)
