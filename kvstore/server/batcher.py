@@ -6,6 +6,9 @@ the log, and one round trip. A single write on an idle node waits only for the e
 Rules
 - An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_REQUESTS_MAX`. A larger request travels alone. At most
   `IN_FLIGHT_MAX` entries are under way at a time.
+- Each access key has a line of its own, and all admins have one together. The line that has not been first in an entry
+  for the longest time is first in the next one. Only the first request of an entry is never sent back for lack of
+  budget (`state/budget.py`). So the costly requests of one key cannot keep those of others out.
 - The state machine returns one encoded result for each request, in order. So the place in the entry says whose it is.
 - Every request gets exactly one answer: its result, or a `Failure`. A `Failure` says that the request surely took no
   effect, unless its code is `outcome_unknown`.
@@ -18,19 +21,20 @@ for each entry. The batcher does not check requests (the node has done it), and 
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
 from msgspec import Raw
 
-from kvstore import codec, versions
+from kvstore import codec, model, versions
 from kvstore.errors import KvError, Unavailable
 from kvstore.meters import Meter
 from kvstore.raft.node import RaftNode
 from kvstore.server.failures import not_leading, shutting_down
 from kvstore.server.log_clock import LogClock
 from kvstore.server.ports import Reply
+from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
@@ -41,6 +45,9 @@ ENTRY_BYTES_MAX = 1024 * 1024
 ENTRY_REQUESTS_MAX = 8_192
 # One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
 IN_FLIGHT_MAX = 4
+# A write waits for all entries before it, and four of the most costly ones take longer than a client waits. So after an
+# entry has taken `_SLOW_S`, each key but those of admins has only one entry under way, for `_CAREFUL_S`.
+_SLOW_S, _CAREFUL_S = 1.0, 30.0
 # The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
 _ITEM_OVERHEAD_BYTES = 32
 
@@ -85,8 +92,10 @@ class Batcher:
         self._log_clock = log_clock
         self._failure = failure
         self._on_pressure = on_pressure
-        self._open = _Entry()
-        self._closed: deque[_Entry] = deque()
+        self._lines: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
+        self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
+        self._under_way: Counter[int] = Counter()  # entries by caller
+        self._careful_until = 0.0
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
@@ -112,8 +121,9 @@ class Batcher:
         """The number of entries that are proposed but not answered."""
         return self._in_flight
 
-    def submit(self, write: codec.Write, reply: Reply, actor: int = NOBODY) -> None:
-        """Take a write that was checked before. `actor` is who sent it (`state/access.py`). O(1)."""
+    def submit(self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS) -> None:
+        """Take a write that was checked before. `actor` is who sent it (`state/access.py`), and `caller` is whose line
+        it joins (`kvstore/shares.py`). O(1)."""
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return
@@ -122,10 +132,12 @@ class Batcher:
             waiting = f"{self._waiting_requests} writes of {self._waiting_bytes} bytes wait already"
             reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
             return
-        entry = self._open
+        line = self._lines.get(caller)
+        if line is None:
+            line = self._lines[caller] = deque([_Entry()])
+        entry = line[-1]
         if entry.items and (entry.size_bytes + size > ENTRY_BYTES_MAX or len(entry.items) >= ENTRY_REQUESTS_MAX):
-            self._closed.append(entry)
-            self._open = entry = _Entry()
+            line.append(entry := _Entry())
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
         if actor and self.entry_version >= versions.WITH_ACCESS:
             entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
@@ -173,19 +185,47 @@ class Batcher:
             self._hold()
             return
         self._held_since = None
-        while self._waiting_requests and self._in_flight < IN_FLIGHT_MAX and self._raft.accepting:
-            if self._closed:
-                entry = self._closed.popleft()
-            else:
-                entry, self._open = self._open, _Entry()
-            self._forget_waiting(entry)
-            self._propose(entry)
+        while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._in_turn()):
+            self._propose(*self._take(callers))
         self._press()
 
-    def _propose(self, entry: _Entry) -> None:
+    def _in_turn(self) -> list[int]:
+        """Return the callers whose requests may go into the next entry, in order."""
+        callers = list(self._lines)
+        if callers and self._env.clock.monotonic() < self._careful_until:
+            callers = [caller for caller in callers if caller == ADMINS or not self._under_way[caller]]
+        if len(callers) > 1:
+            callers.sort(key=lambda caller: self._first_in.get(caller, -1))
+        return callers
+
+    def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
+        """Join the first entries of these lines, as far as they fit. Returns the entry, and the callers in it."""
+        if len(self._first_in) > 2 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
+            self._first_in.clear()
+        self._first_in[callers[0]] = self.proposed_entries
+        entry, taken = _Entry(), list[int]()
+        for caller in callers:
+            line = self._lines[caller]
+            part = line[0]
+            size_bytes, count = entry.size_bytes + part.size_bytes, len(entry.items) + len(part.items)
+            if taken and (size_bytes > ENTRY_BYTES_MAX or count > ENTRY_REQUESTS_MAX):
+                continue
+            entry.items += part.items
+            entry.waiters += part.waiters
+            entry.size_bytes = size_bytes
+            taken.append(caller)
+            line.popleft()
+            if not line:
+                del self._lines[caller]
+        self._forget_waiting(entry)
+        return entry, taken
+
+    def _propose(self, entry: _Entry, callers: list[int]) -> None:
         payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version)
         entry.items = []
         self._in_flight += 1
+        for caller in callers:
+            self._under_way[caller] += 1
         waiters = entry.waiters
         proposed_at = self._env.clock.monotonic()
         self.proposed_entries += 1
@@ -193,7 +233,14 @@ class Batcher:
 
         def applied(results: Any, error: KvError | None) -> None:
             self._in_flight -= 1
-            self.commit_times.observe(self._env.clock.monotonic() - proposed_at)
+            for caller in callers:
+                self._under_way[caller] -= 1
+                if not self._under_way[caller]:
+                    del self._under_way[caller]
+            now = self._env.clock.monotonic()
+            self.commit_times.observe(now - proposed_at)
+            if error is None and now - proposed_at >= _SLOW_S:
+                self._careful_until = now + _CAREFUL_S
             self._schedule()
             if error is not None:
                 for request_id, reply in waiters:
@@ -228,9 +275,8 @@ class Batcher:
 
     def _refuse_waiting(self, error: KvError) -> None:
         self._held_since = None
-        entries = [*self._closed, self._open]
-        self._closed.clear()
-        self._open = _Entry()
+        entries = [entry for line in self._lines.values() for entry in line]
+        self._lines = {}
         for entry in entries:
             self._forget_waiting(entry)
         self._press()

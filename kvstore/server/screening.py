@@ -81,7 +81,8 @@ class Screening:
             self._barrier()
 
     def _pass_on(self, write: codec.Write, reply: Reply, actor: int) -> None:
-        rights = self._machine().access.rights(actor)
+        access = self._machine().access
+        rights = access.rights(actor)
         if rights is not None and not rights.writes.prefixes:
             now = self._now()
             cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
@@ -90,7 +91,7 @@ class Screening:
                 reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
                 return
             self._paid_until[rights.number] = until
-        self._batcher.submit(write, reply, actor)
+        self._batcher.submit(write, reply, actor, access.caller(actor))
 
     def _barrier(self) -> None:
         if self._barrier_under_way or not self._doubted:

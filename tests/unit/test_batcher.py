@@ -90,6 +90,43 @@ def test_an_entry_is_bounded_in_size_and_a_larger_request_travels_alone() -> Non
     assert setup.answers.ids == [1, 2, 3, 4, 5]
 
 
+def test_the_writes_of_one_key_do_not_keep_others_from_the_front_of_an_entry() -> None:
+    """Behind the costly requests of one key, all others were sent back for ever, even the removal of that key."""
+    setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
+    for request_id in range(1, 10):
+        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+    setup.world.turn()
+    setup.batcher.submit(put(20), setup.answers, caller=8)
+    setup.submit(30, 31)
+    setup.raft.commit()
+    setup.world.turn()
+    setup.raft.commit(4)
+    assert setup.answers.ids == [1, 2, 3, 4, 20, 30, 31, 5]
+
+
+def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
+    setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
+    for request_id in range(1, 10):
+        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+    setup.world.turn()
+    setup.world.advance(1.5)
+    setup.raft.commit(4)
+    setup.world.turn()
+    setup.submit(20)
+    setup.world.turn()
+    setup.raft.commit(2)
+    assert setup.answers.ids == [1, 2, 3, 4, 5, 20]
+    for _ in range(4):
+        setup.world.turn()
+        assert setup.sizes() == [1]
+        setup.raft.commit()
+    setup.world.advance(31)
+    for request_id in (10, 11):
+        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+    setup.world.turn()
+    assert setup.sizes() == [1, 1]
+
+
 def test_an_entry_holds_a_bounded_number_of_requests() -> None:
     setup = Setup()
     count = batcher_module.ENTRY_REQUESTS_MAX + 3
