@@ -45,6 +45,8 @@ PATTERNS_WEIGHT_MAX = 50_000
 _SLICE_S = 0.005
 # The memory of a subscription without its name. A compiled pattern takes up to 32 bytes for each of its own.
 _SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
+# One command runs in one turn of the loop. After a new connection, libraries subscribe to all their channels at once.
+_NAMES_MAX = 50_000
 
 
 class _Feed:
@@ -197,6 +199,11 @@ def _size_of(name: bytes, is_pattern: bool) -> int:
     return _SUBSCRIPTION_BYTES + len(name) * (_COMPILED_BYTES if is_pattern else 1)
 
 
+def _check_names(args: Command) -> None:
+    if len(args) - 1 > _NAMES_MAX:
+        raise CommandError(f"ERR one command may name {_NAMES_MAX} channels or patterns; ask for less at a time")
+
+
 def _count(connection: Connection) -> int:
     return len(connection.channels) + len(connection.patterns)
 
@@ -205,6 +212,7 @@ def _count(connection: Connection) -> int:
 @handler("PSUBSCRIBE", -2)
 def subscribe(connection: Connection, args: Command) -> bytes | None:
     """Subscribes at once: a program may publish from another connection before it has read this reply."""
+    _check_names(args)
     channels, verb = connection.gateway.channels, args[0].lower()
     is_pattern = verb == b"psubscribe"
     new = set(args[1:]) - (connection.patterns if is_pattern else connection.channels)
@@ -243,6 +251,7 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
 @handler("UNSUBSCRIBE", -1)
 @handler("PUNSUBSCRIBE", -1)
 def unsubscribe(connection: Connection, args: Command) -> bytes:
+    _check_names(args)
     verb = args[0].lower()
     is_pattern = verb == b"punsubscribe"
     names = args[1:] or sorted(connection.patterns if is_pattern else connection.channels)

@@ -117,6 +117,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
         self._reads = True
+        self._feed_due = False
         self.has_sent_all = False
         """True if the client has closed its half of the connection."""
 
@@ -380,6 +381,10 @@ class Connection(asyncio.Protocol):
             self._advance()
             self._update_reading()
 
+    def _feed_more(self) -> None:
+        self._feed_due = False
+        self.data_received(b"")
+
     def _send_replies(self) -> None:
         if self._out:
             self._write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
@@ -519,6 +524,11 @@ class Connection(asyncio.Protocol):
         # Programs read no reply until they have sent the whole pipeline. So go on reading, except from a stranger.
         wanted = len(self._queue) < QUEUE_MAX and self._queued_bytes < QUEUE_BYTES_MAX
         wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
+        if wanted and self._requests.has_more:
+            wanted = False
+            if not self._feed_due:
+                self._feed_due = True
+                asyncio.get_running_loop().call_soon(self._feed_more)
         if wanted and not self._reads:
             transport.resume_reading()
         elif not wanted and self._reads:

@@ -19,6 +19,9 @@ from kvstore.redis.reply import error
 if TYPE_CHECKING:
     from kvstore.gateway.connection import Connection
 
+# The gateway answers a local command in one turn of its loop, and each argument may add to the reply.
+_LOCAL_ARGUMENTS_MAX = 10_000
+
 Handle = Callable[["Connection", Command], "bytes | None"]
 
 
@@ -45,6 +48,8 @@ class Handler(Struct, frozen=True):
         """Raise `CommandError` if the number of arguments is wrong."""
         if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
             raise wrong_count(args[0].decode(errors="replace"))
+        if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
+            raise CommandError(f"ERR this command may have {_LOCAL_ARGUMENTS_MAX} arguments; ask for less at a time")
 
 
 HANDLERS: dict[bytes, Handler] = {}

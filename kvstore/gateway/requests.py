@@ -14,6 +14,9 @@ from kvstore.redis.numbers import integer
 COMMAND_BYTES_MAX = 4 * REQUEST_BYTES_MAX
 _ARGUMENTS_MAX = COMMAND_BYTES_MAX // len(b"$0\r\n\r\n")
 _LINE_BYTES_MAX = 64 * 1024  # as in Redis
+# One call of `feed` reads this many heads of arrays, which takes some tens of milliseconds. It is as many commands as
+# one read from a socket usually has at most. A line costs more than a head, and each byte of a line with quotes too.
+_HEADS_AT_ONCE_MAX, _HEADS_PER_LINE = 16_384, 2
 _SIZES = {b"%d" % size: size for size in range(1024)}  # of most arguments; this is faster than to calculate them
 _ARRAY, _STRING = b"*$"
 # A page on the web can make a browser on this machine send a request here, with commands in it. Such a request begins
@@ -37,12 +40,13 @@ class NotRedis(Exception):
 
 class Requests:
     """The bytes of one connection. `error` is set as soon as they are not commands any more. Then the client gets this
-    text, and the connection has to be closed."""
+    text, and the connection has to be closed. If `has_more` is true, `feed` has left bytes for its next call."""
 
-    __slots__ = ("_args", "_args_bytes", "_left", "_missing_bytes", "_parts", "_parts_bytes", "error")
+    __slots__ = ("_args", "_args_bytes", "_left", "_missing_bytes", "_parts", "_parts_bytes", "error", "has_more")
 
     def __init__(self) -> None:
         self.error = ""
+        self.has_more = False
         self._args: Command = []  # of an array that is not complete
         self._left = 0  # how many arguments it lacks
         self._parts: list[bytes] = []  # of a line or an argument that is not complete
@@ -57,11 +61,11 @@ class Requests:
     def refuse(self, why: str) -> None:
         """Take no more bytes, and drop those of the command that is not complete."""
         self.error = f"ERR Protocol error: {why}"
-        self._args, self._parts = [], []
+        self._args, self._parts, self.has_more = [], [], False
         self._args_bytes = self._parts_bytes = 0
 
     def feed(self, data: bytes) -> list[Command]:
-        """Return all commands that are complete now."""
+        """Return the commands that are complete now, but not more than can be read in a short time."""
         found: list[Command] = []
         if self.error:
             return found
@@ -91,7 +95,7 @@ class Requests:
     def _cut(self, data: bytes, found: list[Command]) -> None:
         """Add the commands to `found`, and keep what is not complete. Raises `NotRedis`."""
         args, left = self._args, self._left
-        at, size_bytes = 0, len(data)
+        at, size_bytes, heads, self.has_more = 0, len(data), 0, False
         while at < size_bytes:
             end = data.find(b"\n", at)
             if end < 0:
@@ -113,11 +117,20 @@ class Requests:
                 if not left:
                     found.append(args)
                     args = []
+            elif heads >= _HEADS_AT_ONCE_MAX:
+                self._missing_bytes, self.has_more = 0, True
+                break
             elif data[at] == _ARRAY:
+                heads += 1
                 left = max(0, _number(data[at + 1 : end - 1], _ARGUMENTS_MAX, "multibulk"))
                 at = end + 1
             else:
-                words = _words(data[at:end].strip())
+                line = data[at:end].strip()
+                has_quotes = b'"' in line or b"'" in line
+                heads += _HEADS_PER_LINE + has_quotes * len(line) // 2
+                words = _words(line) if has_quotes else line.split()
+                if words and words[0].upper() in _OF_BROWSERS:
+                    raise NotRedis("this is a request of a browser")
                 if words:
                     found.append(words)
                 at = end + 1
@@ -170,8 +183,6 @@ def _words(line: bytes) -> Command:
         if quote:
             raise NotRedis("unbalanced quotes in request")
         words.append(bytes(word))
-    if words and words[0].upper() in _OF_BROWSERS:
-        raise NotRedis("this is a request of a browser")
     return words
 
 

@@ -128,6 +128,29 @@ async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
         await until(lambda: line.replies == [b"OK", b"OK"])
 
 
+@pytest.mark.parametrize("line", [b"\n", b"*0\r\n", b"PING 'abcdefgh'\r\n"])
+async def test_countless_short_lines_take_several_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes
+) -> None:
+    monkeypatch.setattr("kvstore.gateway.requests._HEADS_AT_ONCE_MAX", 20)
+    async with closed_gateway(tmp_path) as (gateway, _):
+        client = await logged_in(gateway, "first")
+        client.offer(line * 100 + b"ECHO end\r\n")
+        assert len(client.replies) < 10
+        assert client.offer(b"PING\r\n")
+        await until(lambda: client.replies[-1] == b"end")
+        assert len(client.replies) == 2 + 100 * line.startswith(b"PING")
+        assert await client.run("PING") == b"PONG"
+
+
+async def test_a_command_cannot_ask_for_countless_replies(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (gateway, _):
+        client = await logged_in(gateway, "none")
+        assert "ask for less" in await client.run("COMMAND", "INFO", *["GET"] * 10_000)
+        for command in ("SUBSCRIBE", "UNSUBSCRIBE"):
+            assert "ask for less" in await client.run(command, *[b"a"] * 50_001)
+
+
 def test_a_command_of_many_large_arguments_is_refused_early() -> None:
     requests, argument = Requests(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
     data = b"*100\r\n" + argument * (COMMAND_BYTES_MAX // 1_000_000 + 1)
