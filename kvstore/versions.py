@@ -18,7 +18,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 5 | Redis commands |
 | 6 | more Redis commands; their work counts in the budget; records of Redis keys cannot be forged |
 | 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
-| | certificates can be revoked |
+| | certificates can be revoked; a lease is renewed only with the right to write its records |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 

@@ -47,7 +47,7 @@ from kvstore.state.layout import (
 )
 from kvstore.state.rights import EVERYTHING, Rights
 from kvstore.state.storage import Batch, Storage
-from kvstore.work import pace, paced, paced_sorted
+from kvstore.work import Work, pace, paced, paced_sorted
 
 # They take at most 100 MB of memory, without their records.
 LEASES_MAX = 500_000
@@ -285,6 +285,18 @@ class LeaseChanges:
             self._usage = self._usage.copy()
         self._usage.add(owner, more)
         self.count += more
+
+    def check_writable(self, lease_id: int, work: Work) -> None:
+        """Raise `Refused(access_denied)` if the client may not write all records of its lease any more.
+
+        Otherwise it could keep a lock for ever after it has lost the right. Also raises `Refused(lease_not_found)` and
+        `TooMuchWork`.
+        """
+        known = dict.fromkeys(self.need_own(lease_id).keys, True) | self.attached.get(lease_id, {})
+        for key in work.each(known, 1):
+            if known[key] and not key.startswith(self.rights.writes.prefixes):
+                message = f"{self.rights.name} may not write all records of lease {lease_id}, so it cannot renew it"
+                raise Refused(message, code="access_denied")
 
     def keep(self, lease_id: int, now_ms: int) -> Lease:
         """Renew a lease and return it. Raises `Refused(lease_not_found)`."""

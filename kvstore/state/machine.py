@@ -429,6 +429,8 @@ class Machine:
             view.leases.grant(lease_id, request.ttl_ms, now_ms, _has_share(view))
             return LeaseResult(view.revision, lease_id, request.ttl_ms)
         if isinstance(request, KeepLease):
+            if view.rules >= versions.WITH_REVOCATION and not view.leases.rights.is_admin:
+                view.leases.check_writable(request.lease, view.budget.work)
             kept = view.leases.keep(request.lease, now_ms)
             return LeaseResult(view.revision, kept.id, kept.ttl_ms)
         if isinstance(request, RevokeLease):

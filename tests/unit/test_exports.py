@@ -194,6 +194,9 @@ class Nodes:
     async def access_list(self) -> tuple[model.AccessKey, ...]:
         return ()
 
+    async def certificates_revoked(self) -> dict[str, int]:
+        return {}
+
     async def lease_status(self, lease: int) -> model.LeaseStatus:
         return model.LeaseStatus(lease, 5000, 4000, 1)
 

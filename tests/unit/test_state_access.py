@@ -317,6 +317,16 @@ def test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_r
     ]
 
 
+def test_a_lease_cannot_be_renewed_without_the_right_to_write_its_records() -> None:
+    setup = Setup()
+    setup.sent(GrantLease(5_000, 7), setup.shop)
+    setup.sent(Put(b"order/lock", b"", 7), setup.shop)
+    assert code_of(setup.sent(KeepLease(7), setup.shop)) == ""
+    setup.sent(SetAccess("shop", False, write=(b"order/1",)), setup.ops)
+    assert code_of(setup.sent(KeepLease(7), setup.shop)) == "access_denied"
+    assert code_of(setup.sent(KeepLease(7), setup.ops)) == ""
+
+
 def test_a_lease_cannot_be_revoked_without_the_right_to_write_its_records() -> None:
     setup = Setup()
     setup.sent(GrantLease(5_000, 7), setup.shop)
