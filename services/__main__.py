@@ -55,7 +55,8 @@ endpoints_option = click.option(
     default=DEV_ENDPOINTS,
     show_default=True,
     callback=_with_own_key,
-    help="The store: its nodes, as host:port,host:port, or a URL, as kvstore://host:port,host:port.",
+    help="The store: its nodes, as host:port,host:port, or a URL, as kvstore://host:port,host:port. Without this "
+    "option, the environment variable KVSTORE_URL is used if it is set.",
 )
 
 

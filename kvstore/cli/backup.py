@@ -228,6 +228,8 @@ def restore(
         f"{data_dir}: {restored.records} records and {restored.leases} leases at revision {restored.revision}, "
         f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
+    if len(members) > 1:
+        text += ". Next, restore the same file on the other nodes, and then start all of them with `kvstore serve`"
     print_result(output, document, text)
 
 

@@ -428,6 +428,8 @@ def revoke(
     if not older:  # a certificate that is made in this very second would be revoked too
         time.sleep(max(0.0, next_second.timestamp() - time.time()))
     text = f"all certificates of {name} that were made before {before:%Y-%m-%d %H:%M:%S} UTC are revoked"
+    if not path.exists():  # any name is accepted, also one with a typing error
+        text += f". There is no {path}, so check the name: `kvstore certs show` lists those that are known here"
     print_result(output, {"name": name, "before": before.isoformat()}, text)
 
 

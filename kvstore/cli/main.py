@@ -65,8 +65,8 @@ _ADVICE_BY_CODE = {
     "it also shows the version of each.",
 }
 _ADVICE = {
-    Unavailable: "Nothing changed. Check that the cluster runs and that --endpoints is right: `kvstore status`. Then "
-    "try again, or raise --timeout.",
+    Unavailable: f"Nothing changed. Check that the nodes run, and that {VARIABLES[0]} or --endpoints names them. "
+    "`kvstore status` shows those that answer. Then try again, or raise --timeout.",
     OutcomeUnknown: "The change may have taken effect. Look before you repeat it.",
     InternalError: "This is a bug in kvstore. Please report it, with the logs of the nodes.",
 }

@@ -44,8 +44,9 @@ class ClusterFile:
             return ""
         return (
             f"this is cluster {cluster_id}, which is not the cluster that {self._path} remembers, and was not restored "
-            "from it. So its data may be missing. Check the endpoints and the disks of the nodes. If this cluster is "
-            f"the right one, run: echo {shlex.quote(cluster_id)} > {shlex.quote(str(self._path))}"
+            "from it. So its data may be missing. Check the endpoints and the disks of the nodes. If all disks are "
+            "lost, restore a backup. If this cluster is the right one, run: "
+            f"echo {shlex.quote(cluster_id)} > {shlex.quote(str(self._path))}"
         )
 
     def remember(self, cluster_id: str) -> None:

@@ -83,7 +83,11 @@ class Admission:
             else:
                 why += ": its name and secret belong into the URL, as in kvstore://NAME:SECRET@host:port"
         elif self._machine().access.is_open:
-            why = f"this cluster has no access keys, so it does not know {hello.name!r}: use its URL without a key"
+            why = (
+                f"this cluster has no access keys, so it does not know {hello.name!r}. If yours had some, this is "
+                "another cluster, or a new and empty one: check the endpoints and the disks of the nodes. Otherwise "
+                "use its URL without a key"
+            )
         else:
             why = f"the access key {hello.name!r} does not exist, or its secret is wrong or has ended"
         return Refused(why, code="unauthenticated")

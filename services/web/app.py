@@ -233,8 +233,9 @@ class Health:
             await self._store.get(READY_KEY, timeout=READY_TIMEOUT_S)
             status = await self._store.status(timeout=READY_TIMEOUT_S)
         except kvstore.KvError as error:  # any error of the store: requests should go to other processes
-            detail = f"The store does not answer this process now ({error.code}); `kvstore status` shows its nodes"
-            return Problem("store_unavailable", detail)
+            # `kvstore status` would show a healthy cluster: only this process knows that it is the wrong one.
+            advice = error.message if error.code == "wrong_cluster" else "`kvstore status` shows its nodes"
+            return Problem("store_unavailable", f"The store does not answer this process now ({error.code}); {advice}")
         if status.cluster_version < VERSION_NEEDED:
             return Problem("store_unavailable", "This service needs a newer version of the store: upgrade the store")
         if status.alarms and needs_writes:

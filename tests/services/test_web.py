@@ -101,7 +101,7 @@ async def test_a_health_check_reports_a_refusal_of_the_store(shop: Shop, monkeyp
     client: TestClient[Any, Any] = TestClient(TestServer(operators_app(shop.store)))
     async with client:
         told = await problem(await client.get("/readyz"), 503, "store_unavailable")
-        assert "wrong_cluster" in told["detail"]
+        assert "(wrong_cluster); this is another cluster" in told["detail"]
 
 
 async def test_clients_get_no_metrics(shop: Shop) -> None:

@@ -190,6 +190,9 @@ async def test_older_certificates_are_revoked_and_nobody_locks_themselves_out(
         assert await command(cluster, own, "revoke", "shop", "--older") == 0
         assert await code_for(cluster, own.files("stolen")) == "certificate_revoked"
         assert await code_for(cluster, own.files("shop")) == ""
+        assert "check the name" not in capsys.readouterr().out
+        assert await command(cluster, own, "revoke", "shpo") == 0
+        assert "check the name" in capsys.readouterr().out
 
 
 async def test_only_an_admin_revokes(tmp_path: Path, pki: Pki) -> None:
