@@ -20,7 +20,7 @@ from kvstore.errors import StartupError
 from kvstore.limits import is_node_name
 from kvstore.model import Member
 from kvstore.raft.birth import is_founded_with
-from kvstore.raft.log.wal import Wal
+from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
 from kvstore.raft.state_directory import StateDirectory
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.system.env import Chance, Files
@@ -34,6 +34,8 @@ ANCESTORS_MAX = 64
 UNFINISHED = "unfinished-restore"
 # A first start may have left these before it wrote `META`. File systems make `lost+found`.
 _BEFORE_META = {"LOCK", "META.tmp", "KEY", "KEY.tmp", "wal", "state", "lost+found"}
+# Consensus reads the new log once more, and then gives it its full size. To read a full segment would take 100 ms.
+_FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
 _OF_CONSENSUS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
@@ -255,7 +257,10 @@ class DataDirectory:
         """
         files = self._files
         if may_have_data or self.has_log or not StateDirectory(files, f"{self.path}/state").found():
-            wal = Wal.open(files, f"{self.path}/wal", node_id=f"{chance.getrandbits(64):016x}")
+            segment_bytes = SEGMENT_BYTES if self.has_log else _FIRST_SEGMENT_BYTES
+            wal = Wal.open(
+                files, f"{self.path}/wal", node_id=f"{chance.getrandbits(64):016x}", segment_bytes=segment_bytes
+            )
             wal.release()
             if may_have_data or wal.last_index <= 1:  # every log begins with one entry
                 return wal.node_id

@@ -430,7 +430,7 @@ class Machine:
                 await node.start()
             except Exception as error:
                 if process.is_alive:  # otherwise `abandon` has closed it, and it tried to clean up without a loop
-                    self.world.violation("starts again", f"{self.name} raised {error!r} at the birth", error)
+                    self.world.violation("no exception", f"{self.name} raised {error!r} at the birth", error)
             else:
                 born()
 

@@ -36,6 +36,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.storage_failure import StorageFailure
 from kvstore.redis import table as redis_table
+from kvstore.server import identity
 from kvstore.server import watch as watch_hub
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
@@ -128,6 +129,7 @@ def _small_limits(chance: Random) -> Iterator[None]:
         # Larger than any entry of the workloads, because the engine would split larger ones.
         (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 4096]) * 1024),
         (opening, "Wal", SmallWal),
+        (identity, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),
         (state_machine, "FLUSH_REQUESTS", chance.choice([10, 40, 120, 2000])),
