@@ -12,11 +12,11 @@ from kvstore.state.sessions import Session, Sessions
 _admit = Sessions.admit
 
 
-def _admit_anew(self: Sessions, item: BatchItem, owner: int) -> Session | bytes:
+def _admit_anew(self: Sessions, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
     session = self.by_id.get(item.session)
     if session is not None:
         session.answers.pop(item.seq, None)
-    return _admit(self, item, owner)
+    return _admit(self, item, owner, has_share)
 
 
 if __name__ == "__main__":
