@@ -30,6 +30,7 @@ import math
 from collections.abc import Callable, Collection
 from importlib.abc import InspectLoader
 from importlib.machinery import ModuleSpec
+from operator import attrgetter
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, cast
 
@@ -70,6 +71,12 @@ class _RefusingCodec:
     @staticmethod
     def dumps(_value: object, _protocol: object = None) -> bytes:
         raise PickleRefused("dumps")
+
+
+class _Node(Node):  # type: ignore[misc]
+    """A node whose id costs no call of Python code. The engine asks for it some fifty times for each entry."""
+
+    id = property(attrgetter("_id"))
 
 
 class _NoPoller:
@@ -197,7 +204,7 @@ class Engine:
         self.name = name
         self.wal = wal
         self._clock = clock
-        self._node = functools.cache(Node)
+        self._node = functools.cache(_Node)
         self._has_proposals = False
         self._notice_at = -math.inf  # the heartbeat that was moved forward last
         module = _private_copy()

@@ -108,7 +108,10 @@ class Configuration(msgspec.Struct, frozen=True):
         return bytes([EntryKind.MEMBERS]) + self.encode()
 
     def get(self, name: str) -> Member | None:
-        return next((member for member in self.members if member.name == name), None)
+        for member in self.members:  # each message asks this, and a generator would cost twice as much
+            if member.name == name:
+                return member
+        return None
 
     def holds(self, name: str, node_id: str) -> bool:
         """Return whether the member `name` has this node id. Another node may have had the name before, or

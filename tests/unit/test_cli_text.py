@@ -103,7 +103,7 @@ def test_an_address_is_never_broken_in_two(monkeypatch: pytest.MonkeyPatch, caps
     terminal(monkeypatch, 80)
     for nodes in (members, long):
         answers = (status, msgspec.structs.replace(status, storage_error=trouble))
-        rows = [cluster._status_row(node, answer) for node, answer in zip(nodes, answers, strict=False)]
+        rows = [cluster._status_row(node, answer, {}) for node, answer in zip(nodes, answers, strict=False)]
         print_table(cluster.STATUS_COLUMNS, rows)
         out = capsys.readouterr().out
         assert all(node.client_address in out for node in nodes)

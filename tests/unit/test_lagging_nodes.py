@@ -48,6 +48,9 @@ def test_a_node_that_is_behind_is_not_ready() -> None:
         def why_not_serving(self) -> str:
             return ""
 
+        def certificate_left_s(self) -> None:
+            return None
+
         def status(self) -> NodeStatus:
             return replace(AT_SIX, behind="it is 15001 entries behind")
 

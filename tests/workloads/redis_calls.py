@@ -16,6 +16,8 @@ from tests.workloads.base import ATTEMPTS
 
 # The gateway's errors if the store surely did not run a command, and if nobody knows (`kvstore/gateway/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
+# While all disks are away, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
+_OTHER_CLUSTER = "[wrong_cluster]"
 
 
 class Gateways:
@@ -41,7 +43,7 @@ def failure_in(replies: list[Any]) -> str:
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError):
             text = str(reply)
-            if not text.startswith((*_FAILED, _UNKNOWN)):
+            if not text.startswith((*_FAILED, _UNKNOWN)) and not text.endswith(_OTHER_CLUSTER):
                 raise Unexpected(text)
             return text
         if isinstance(reply, list) and (text := failure_in(reply)):
@@ -55,7 +57,7 @@ async def answered(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | None
     failure = failure_in(replies)
     if not failure:
         return replies
-    if failure.startswith(_FAILED):
+    if failure.startswith(_FAILED) or (failure.endswith(_OTHER_CLUSTER) and not failure.startswith(_UNKNOWN)):
         entry.failed("loading")
     else:
         entry.unknown("outcome unknown")

@@ -54,6 +54,9 @@ class _View:
         except Unavailable:
             return
         except Refused as refusal:
+            if refusal.code == "wrong_cluster":  # all disks are away, and an empty cluster answers in place of ours
+                await asyncio.sleep(timeout_s / 10)
+                return
             oldest = re.search(r"can be watched from is (\d+)", refusal.message)
             if refusal.code != "revision_compacted" or oldest is None or int(oldest[1]) <= segment.next:
                 raise Inconsistent("watch_refused", f"{segment}: {refusal}") from refusal

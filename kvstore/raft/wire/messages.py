@@ -153,6 +153,7 @@ def decode(body: bytes) -> Message:
         message: Message = _decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise MalformedMessage(str(error)) from None
-    if any(isinstance(value, int) and not 0 <= value < NUMBER_MAX for value in msgspec.structs.astuple(message)):
-        raise MalformedMessage("a number out of range")
+    for value in msgspec.structs.astuple(message):
+        if type(value) is int and not 0 <= value < NUMBER_MAX:
+            raise MalformedMessage("a number out of range")
     return message
