@@ -54,7 +54,7 @@ async def examine(world: World, chance: Random) -> None:
 
 
 async def _calm(world: World) -> Machine:
-    """Wait until one leader has been in office for `CALM_S`."""
+    """Wait until one leader has been in office for `CALM_S`, and all nodes can follow it."""
     since_s, last = world.time.now_s, None
 
     def calm() -> bool:
@@ -63,12 +63,20 @@ async def _calm(world: World) -> Machine:
         term = leader.node.raft.term if leader is not None and leader.node is not None else 0
         if leader is None or (leader.name, term) != last:
             since_s, last = world.time.now_s, (leader.name, term) if leader is not None else None
-        return leader is not None and world.time.now_s - since_s >= CALM_S and _all_connected(world)
+        if leader is None or world.time.now_s - since_s < CALM_S:
+            return False
+        return _all_connected(world) and not _waits_for_a_snapshot(leader)
 
     await world.wait(calm, CALM_WITHIN_S, "one leader stays")
     leader = world.leader()
     assert leader is not None
     return leader
+
+
+def _waits_for_a_snapshot(leader: Machine) -> bool:
+    """Return whether a peer needs a snapshot. If a fault has ended the last one, the next comes after some seconds."""
+    assert leader.node is not None
+    return bool(leader.node.raft._replicas._need_snapshot)
 
 
 def _all_connected(world: World) -> bool:
