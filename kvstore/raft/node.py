@@ -108,6 +108,7 @@ class RaftNode:
         self._members_stale = False
         self._sole_voter = False
         self._roster: Roster
+        self._refused_last: Identity | None = None  # a node that wants to join is refused until it is added
         self._key: proofs.NodeKey | None = None  # None if this node listens for no peers
         self._identify_due = False  # members reported identities that the configuration may not hold yet
         self._was_leader = False
@@ -265,6 +266,9 @@ class RaftNode:
 
     def version_of(self, name: str, node_id: str) -> int:
         """Return the version that a node last reported to understand; 0 if it was not heard yet."""
+        refused = self._refused_last
+        if refused is not None and (refused.name, refused.node_id) == (name, node_id):
+            return self._roster.version_of(name, node_id) or refused.version
         return self._roster.version_of(name, node_id)
 
     def status(self) -> RaftStatus:
@@ -336,6 +340,8 @@ class RaftNode:
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         refusal = self._roster.judge(identity)
+        if refusal is not None:
+            self._refused_last = identity
         if refusal is None and self._roster.note(identity):
             self._identify_due = True
             self._set_peers()
