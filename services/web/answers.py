@@ -63,6 +63,7 @@ def command_response(answer: Answer) -> web.Response:
     response = json_response(answer.body, answer.status)
     if answer.status >= 400:
         response.content_type = PROBLEM_TYPE
+        _add_advice(response)
     if answer.location:
         response.headers["Location"] = answer.location
     if answer.is_repeated:
@@ -76,9 +77,14 @@ def problem_response(problem: Problem, instance: str, request_id: str) -> web.Re
     response = web.Response(body=problem.body(instance, request_id), status=status, content_type=PROBLEM_TYPE)
     if problem.headers:
         response.headers.update(problem.headers)
-    if status == 503:
+    _add_advice(response)
+    return response
+
+
+def _add_advice(response: web.Response) -> None:
+    """Add the headers that tell a client what to do after this status."""
+    if response.status == 503:
         # A new leader is elected within about a second. An overload may end sooner, but not if all clients hurry.
         response.headers.setdefault("Retry-After", "1")
-    if status == 401:
+    if response.status == 401:
         response.headers.setdefault("WWW-Authenticate", 'Bearer error="invalid_token"')  # RFC 9110 demands one
-    return response

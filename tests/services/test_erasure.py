@@ -244,5 +244,7 @@ async def test_an_erased_customer_cannot_order_before_the_order_service_has_hear
     await shop.stock(await shop.staff(), "cup", 10)
     assert (await shop.order(ada, {"cup": 1})).status == 201
     assert (await erase(shop, ada)).status == 200
-    await problem(await shop.order(ada, {"cup": 1}), 401, "invalid_token")
+    refused = await shop.order(ada, {"cup": 1})
+    await problem(refused, 401, "invalid_token")
+    assert "WWW-Authenticate" in refused.headers
     assert await shop.reserved("cup") == 1
