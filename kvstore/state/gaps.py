@@ -38,6 +38,21 @@ class Gaps:
             at += 1
         return key, bounds[at] if at < len(bounds) else None
 
+    def single_keys(self, key: bytes, end: bytes, count_max: int) -> tuple[list[bytes], bytes]:
+        """Return the keys from `key` on that stand alone between gaps, and the position after them.
+
+        `key` must not be in a gap. The list ends before `end`, or before the first range that may have several keys.
+        """
+        bounds, use, keys = self._bounds, self._sizes.move_to_end, []
+        first = bisect_right(bounds, key)
+        for at in range(first, min(len(bounds), first + 2 * count_max), 2):
+            if key >= end or bounds[at] != key + b"\0":
+                break
+            keys.append(key)
+            use(bounds[at])
+            key = bounds[at + 1]
+        return keys, key
+
     def below(self, key: bytes) -> tuple[bytes, bytes]:
         """Return the last range below `key` that may have keys."""
         bounds = self._bounds

@@ -127,6 +127,8 @@ _SKIPPED_MAX = 24
 _CHECK_EVERY = 256
 # A write waits for its checks. So it makes at most 16, and each gives up after 2,048 tombstones in a row.
 _CHECKS_MAX, _CHECKED_MAX = 16, 2048
+# Single keys between gaps are read together, which costs less. With the largest values, they take 32 MiB.
+_READ_AT_ONCE_MAX = 32
 # Keys that are remembered as the last ones before a gap. With the longest keys, they take 16 MiB.
 _EDGES_MAX = 4096
 # Lost work, in bytes that a compaction rewrites in the same time (`Compactor`): about 128 in a microsecond.
@@ -342,9 +344,12 @@ class RocksStorage:
                 if moment is self._moment:
                     position, high = self._gaps.above(position)
                     if high == position + b"\0" and position < end:
-                        if (value := self._get(position, None, self._caching)) is not None:
-                            yield position, value
-                        position, jumps = high, jumps + 1
+                        # The caller may want only one pair. So read more at once only as the scan goes on.
+                        keys, position = self._gaps.single_keys(position, end, min(1 + 3 * jumps, _READ_AT_ONCE_MAX))
+                        jumps += len(keys)
+                        for key, value in zip(keys, self._get(keys, None, self._caching), strict=True):
+                            if value is not None:
+                                yield key, value
                         continue
                 if position >= end:
                     return
