@@ -430,7 +430,8 @@ class Machine:
                 await node.start()
             except Exception as error:
                 if process.is_alive:  # otherwise `abandon` has closed it, and it tried to clean up without a loop
-                    self.world.violation("no exception", f"{self.name} raised {error!r} at the birth", error)
+                    rule = "starts again" if isinstance(error, StartupError) else "no exception"
+                    self.world.violation(rule, f"{self.name} raised {error!r} at the birth", error)
             else:
                 born()
 
