@@ -154,15 +154,15 @@ deploy-drill: $(VENV)/installed-to-test
 
 # REDIS='rq celery' runs only these, and --help lists all of them.
 redis-libraries: $(VENV)/installed-to-test
-	@echo "python -m tests.redis.suites.libraries --kill-every 10 $(REDIS)"
-	@$(BIN)/python -m tests.redis.suites.libraries --kill-every 10 $(REDIS)
+	@echo "python -m tests.redis_suites.libraries --kill-every 10 $(REDIS)"
+	@$(BIN)/python -m tests.redis_suites.libraries --kill-every 10 $(REDIS)
 
 # UNITS='type/list multi' runs only these of Redis's own tests. Needs tclsh, and apt to fetch them.
 redis-suite: $(VENV)/installed-to-test
-	@echo "python -m tests.redis.suites.tcl $(UNITS)"
-	@$(BIN)/python -m tests.redis.suites.tcl $(UNITS)
-	@test -n "$(UNITS)" || { echo "python -m tests.redis.suites.fakeredis_suite"; \
-	    $(BIN)/python -m tests.redis.suites.fakeredis_suite; }
+	@echo "python -m tests.redis_suites.tcl $(UNITS)"
+	@$(BIN)/python -m tests.redis_suites.tcl $(UNITS)
+	@test -n "$(UNITS)" || { echo "python -m tests.redis_suites.fakeredis_suite"; \
+	    $(BIN)/python -m tests.redis_suites.fakeredis_suite; }
 
 # FUZZ='--service orders --who staff' adds options, which `python -m tests.fuzz --help` lists.
 FUZZ_ALL := --minutes $(MINUTES) --seed $(or $(SEED),1) --out build/fuzz $(FUZZ)

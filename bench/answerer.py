@@ -19,8 +19,8 @@ import uvloop
 from msgspec import Raw
 
 from bench import workloads
-from kvstore import codec
-from kvstore.model import (
+from kvstore.protocol import codec
+from kvstore.protocol.model import (
     CloseSession,
     ErrorResult,
     NodeStatus,

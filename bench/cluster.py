@@ -16,10 +16,10 @@ from msgspec import Raw
 
 from bench.processes import Server, free_ports, wait_until
 from bench.results import BenchError
-from kvstore import codec, model, versions
-from kvstore.addresses import split_address
 from kvstore.cli.authority import issue, new_authority
-from kvstore.errors import KvError, error_for
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import KvError, error_for
 from kvstore.system.certificates import CertificateFiles, certificate_files, client_context
 from kvstore.system.private import private
 

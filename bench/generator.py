@@ -32,10 +32,10 @@ from msgspec import Raw, Struct
 from bench import workloads
 from bench.results import BenchError
 from bench.workloads import Kind
-from kvstore import codec
-from kvstore.addresses import split_address
-from kvstore.errors import KvError, Refused
-from kvstore.model import CloseSession, ErrorResult, OpenSession, SessionResult
+from kvstore.protocol import codec
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
 from kvstore.system.certificates import CertificateFiles, client_context
 from kvstore.system.tls import TlsStream
 

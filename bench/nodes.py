@@ -16,7 +16,7 @@ from pathlib import Path
 from bench.cluster import Caller, Cluster
 from bench.processes import CHECKOUT, Server, free_ports, wait_until
 from bench.results import BenchError
-from kvstore.model import Member, NodeStatus
+from kvstore.protocol.model import Member, NodeStatus
 
 # Longer than every bound. If something takes longer, it has failed.
 COMES_BACK_S = 120.0

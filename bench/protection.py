@@ -18,8 +18,8 @@ from bench import load, workloads
 from bench.cluster import Cluster, files_of, make_certificates
 from bench.load import Load, Point
 from bench.workloads import Kind
-from kvstore.model import ANYBODY, SetAccess
-from kvstore.secret import hash_of
+from kvstore.protocol.model import ANYBODY, SetAccess
+from kvstore.protocol.secret import hash_of
 
 
 class Protection(Struct, frozen=True):

@@ -29,7 +29,7 @@ from bench.websystem import (
     send,
     wait_ready,
 )
-from kvstore import model
+from kvstore.protocol import model
 from services.users.records import encode, user_key
 from services.web.signing_keys import CURRENT_KEY, KEY_PREFIX
 

@@ -26,9 +26,9 @@ from bench.generator import ANSWER_S, Connection, Generator, Spec
 from bench.processes import run_tool
 from bench.results import BenchError, percentile
 from bench.workloads import Kind
-from kvstore import codec
-from kvstore.addresses import split_address
-from kvstore.model import Put, Range
+from kvstore.protocol import codec
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.model import Put, Range
 
 # The number of different values. They are made once, and drawn at random.
 _VALUES = 1000

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from enum import StrEnum
 from functools import cache
 
-from kvstore import codec
-from kvstore.model import Add, Mutation, Put, Range, Txn
+from kvstore.protocol import codec
+from kvstore.protocol.model import Add, Mutation, Put, Range, Txn
 
 VALUE_BYTES = 100
 PRODUCTS = 1000
@@ -25,7 +25,7 @@ PRODUCTS = 1000
 STOCK = 10**12
 # Stands for an order's id while a request is encoded. It has the same length, and occurs nowhere else in the request.
 _ID_PLACE = b"@@@@/@@@@@@@@@@"
-# The result tags (`kvstore.model`) of requests that succeeded.
+# The result tags (`kvstore.protocol.model`) of requests that succeeded.
 _PUT_RESULT, _RANGE_RESULT, _TXN_RESULT = 1, 3, 5
 
 

@@ -23,7 +23,7 @@ from kvstore.client.transaction import Transaction
 from kvstore.client.url import parse_cluster
 from kvstore.client.watch import Watch
 from kvstore.embedded import open_embedded, open_embedded_sync
-from kvstore.errors import (
+from kvstore.protocol.errors import (
     InternalError,
     KvError,
     OutcomeUnknown,
@@ -31,7 +31,7 @@ from kvstore.errors import (
     StartupError,
     Unavailable,
 )
-from kvstore.model import (
+from kvstore.protocol.model import (
     AccessKey,
     AccessSecret,
     Add,

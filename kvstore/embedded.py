@@ -22,11 +22,11 @@ from kvstore.client.connection import ConnectionEvents
 from kvstore.client.sinks import Sink, Sinks
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.wiring import Wiring, at_end_of_loop
-from kvstore.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
-from kvstore.errors import StartupError, Unavailable
-from kvstore.installed import not_installed
-from kvstore.limits import EMBEDDED_NODE, QUOTA_BYTES
-from kvstore.model import Member
+from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
+from kvstore.protocol.errors import StartupError, Unavailable
+from kvstore.protocol.limits import EMBEDDED_NODE, QUOTA_BYTES
+from kvstore.protocol.model import Member
+from kvstore.system.installed import not_installed
 from kvstore.system.paths import absolute_path
 
 if TYPE_CHECKING:

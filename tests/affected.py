@@ -30,7 +30,7 @@ MODULES_MAX: Final = 25
 # Each of these tests starts processes or simulates clusters for many seconds. They run only if they were changed.
 SLOW: Final = ("tests/cluster/", "tests/simulation/test_slice.py", "tests/hardships/", "tests/fuzz/")
 # It reads all sources, so it is near to every change of one.
-FLOORS: Final = "tests.unit.test_floors"
+FLOORS: Final = "tests.repository.test_layers"
 
 
 def changed_files(since: str = "") -> list[str]:

@@ -27,7 +27,7 @@ hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False)
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
 # These helpers contain assertions, and pytest must show the compared values.
-pytest.register_assert_rewrite("tests.property")
+pytest.register_assert_rewrite("tests.kvstore.state.access_rights", "tests.services.orders")
 
 # The files that take longest, each more than about 20 s. They begin first. Otherwise one worker would still be busy
 # with the last of them when all others have ended.

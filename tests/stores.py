@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
-from kvstore import versions
+from kvstore.protocol import versions
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 

@@ -8,8 +8,8 @@ from msgspec import Raw
 
 from bench import workloads
 from bench.workloads import Kind
-from kvstore import codec, versions
-from kvstore.model import OpenSession, SessionResult
+from kvstore.protocol import codec, versions
+from kvstore.protocol.model import OpenSession, SessionResult
 from kvstore.state.machine import DATA, Machine
 
 PUTS_A_BATCH = 256

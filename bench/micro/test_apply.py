@@ -16,8 +16,8 @@ from pytest_benchmark.fixture import BenchmarkFixture
 from bench import workloads
 from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, Entries
 from bench.workloads import Kind
-from kvstore import codec
-from kvstore.model import Range
+from kvstore.protocol import codec
+from kvstore.protocol.model import Range
 from kvstore.state.machine import Machine
 from kvstore.state.storage import RocksStorage
 

@@ -7,7 +7,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, encoded_batch, encoded_requests
 from bench.workloads import Kind
-from kvstore import codec, model
+from kvstore.protocol import codec, model
 
 
 def test_decode_write_frame(benchmark: BenchmarkFixture) -> None:

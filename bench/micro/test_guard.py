@@ -7,7 +7,7 @@ from typing import cast
 
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from kvstore.model import Member
+from kvstore.protocol.model import Member
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.fsm import EntryKind

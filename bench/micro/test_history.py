@@ -13,8 +13,8 @@ from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.micro.batches import Entries
-from kvstore import codec
-from kvstore.model import Put, Range
+from kvstore.protocol import codec
+from kvstore.protocol.model import Put, Range
 from kvstore.state.machine import Machine
 from kvstore.state.storage import RocksStorage
 

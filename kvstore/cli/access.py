@@ -26,9 +26,9 @@ from kvstore.cli.text import as_json, check_output, for_people, print_json, prin
 from kvstore.client.access import new_secret
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES, Cluster, Credentials, parse_cluster
-from kvstore.errors import KvError, OutcomeUnknown, Refused
-from kvstore.model import ANYBODY, AccessKey
-from kvstore.secret import hash_of
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
+from kvstore.protocol.model import ANYBODY, AccessKey
+from kvstore.protocol.secret import hash_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 

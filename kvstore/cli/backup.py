@@ -21,9 +21,9 @@ from kvstore.client.backup import back_up_into, back_up_to
 from kvstore.client.client import Client
 from kvstore.client.verify import ReplicaDigest
 from kvstore.client.verify import verify as compare
-from kvstore.errors import Refused, StartupError
-from kvstore.limits import EMBEDDED_NODE
-from kvstore.model import BackupResult, Member
+from kvstore.protocol.errors import Refused, StartupError
+from kvstore.protocol.limits import EMBEDDED_NODE
+from kvstore.protocol.model import BackupResult, Member
 from kvstore.system.encryption import decrypting, is_encrypted
 from kvstore.system.private import check_private
 

@@ -25,16 +25,16 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore import versions
-from kvstore.addresses import check_address, split_address
 from kvstore.cli.authority import CA_DAYS, COMMON_NAMES, DAYS, Issued, issue, new_authority
 from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
 from kvstore.cli.text import print_json, print_result, print_table, say
 from kvstore.client.client import Client
 from kvstore.client.url import parse_cluster
-from kvstore.errors import KvError, Refused, StartupError
-from kvstore.limits import is_node_name
-from kvstore.model import RevokeCertificates
+from kvstore.protocol import versions
+from kvstore.protocol.addresses import check_address, split_address
+from kvstore.protocol.errors import KvError, Refused, StartupError
+from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.model import RevokeCertificates
 from kvstore.system.private import make_private_directories, private
 from kvstore.system.tls import HANDSHAKE_S
 from kvstore.system.x509 import BACKDATED_S, OWN_CA, purpose_of

@@ -12,8 +12,8 @@ from kvstore.cli.options import Connection, NodeName, connection_options, output
 from kvstore.cli.text import as_json, print_json, print_result, print_table, progress, say
 from kvstore.client.client import Client
 from kvstore.client.members import member_status, newest_status
-from kvstore.errors import KvError, OutcomeUnknown, Refused
-from kvstore.model import Member, NodeStatus
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
+from kvstore.protocol.model import Member, NodeStatus
 
 # A node that does not answer within this time is shown as unreachable.
 _STATUS_TIMEOUT_S = 1.0

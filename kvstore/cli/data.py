@@ -9,7 +9,6 @@ from typing import BinaryIO
 
 import click
 
-from kvstore import model
 from kvstore.cli import txn_text
 from kvstore.cli.options import (
     BYTES,
@@ -34,7 +33,8 @@ from kvstore.cli.text import (
 )
 from kvstore.client.client import Client
 from kvstore.client.transaction import key_after
-from kvstore.errors import KvError, OutcomeUnknown, Refused
+from kvstore.protocol import model
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 
 NOT_FOUND = 6
 

@@ -30,7 +30,7 @@ from msgspec import Struct
 import kvstore
 from kvstore.cli.text import OutputLost, check_output, say
 from kvstore.client.url import VARIABLES
-from kvstore.errors import KvError, StartupError
+from kvstore.protocol.errors import KvError, StartupError
 from kvstore.server.identity import meta_of
 from kvstore.system.env import SystemFiles
 from kvstore.system.private import check_private, private

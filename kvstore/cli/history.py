@@ -6,7 +6,6 @@ import sys
 
 import click
 
-from kvstore import model
 from kvstore.cli.data import bounds
 from kvstore.cli.options import (
     Connection,
@@ -18,7 +17,8 @@ from kvstore.cli.options import (
 )
 from kvstore.cli.text import as_json, for_people, is_output_lost, print_json, print_result, say
 from kvstore.client.client import Client
-from kvstore.errors import Refused
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused
 
 
 @click.command(cls=DataCommand)

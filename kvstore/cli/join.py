@@ -10,14 +10,14 @@ import asyncio
 import msgspec
 
 import kvstore
-from kvstore import versions
 from kvstore.cli.serve import serve
 from kvstore.cli.text import Report, progress
 from kvstore.client.client import Client
 from kvstore.client.members import newest_status
 from kvstore.client.url import parse_cluster
-from kvstore.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.model import Member, NodeStatus
+from kvstore.protocol import versions
+from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
+from kvstore.protocol.model import Member, NodeStatus
 from kvstore.raft.members import Configuration
 from kvstore.server.identity import UNFINISHED, meta_of
 from kvstore.server.node import ServerNode, ServerOptions

@@ -6,11 +6,11 @@ import time
 
 import click
 
-from kvstore import model
 from kvstore.cli.options import Connection, Integer, Number, connection_options, encoding_option, output_option
 from kvstore.cli.text import as_json, check_output, for_people, print_json, print_result, say
 from kvstore.client.client import Client
 from kvstore.client.lease import keep_alive as kept_alive
+from kvstore.protocol import model
 
 lease_argument = click.argument("lease", type=Integer(1, model.LEASE_ID_MAX))
 

@@ -26,7 +26,7 @@ from kvstore.cli.options import Connection, DataCommand, Number, connection_opti
 from kvstore.cli.text import to_bytes
 from kvstore.client.client import Client
 from kvstore.client.lock import LOCK_TTL_S, lock_prefix
-from kvstore.errors import Unavailable
+from kvstore.protocol.errors import Unavailable
 
 # How long a command may take to end after a signal, before it is killed.
 _END_S = 10.0

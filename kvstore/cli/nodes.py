@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from kvstore.addresses import check_address
 from kvstore.cli.logs import FORMATS, LEVELS, server_log
 from kvstore.cli.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
 from kvstore.cli.text import say
-from kvstore.errors import KvError, Refused, StartupError
-from kvstore.installed import version
-from kvstore.limits import check_mutation
-from kvstore.model import Member, SetAccess
-from kvstore.secret import check_secret, hash_of
+from kvstore.protocol.addresses import check_address
+from kvstore.protocol.errors import KvError, Refused, StartupError
+from kvstore.protocol.limits import check_mutation
+from kvstore.protocol.model import Member, SetAccess
+from kvstore.protocol.secret import check_secret, hash_of
 from kvstore.system.certificates import certificate_files
 from kvstore.system.env import Log
+from kvstore.system.installed import version
 from kvstore.system.private import read_private
 
 if TYPE_CHECKING:

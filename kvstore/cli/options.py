@@ -15,8 +15,8 @@ import click
 import kvstore
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES
-from kvstore.errors import StartupError
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.system.paths import absolute_path
 
 T = TypeVar("T")

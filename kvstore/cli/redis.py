@@ -13,13 +13,13 @@ import click
 from click.core import ParameterSource
 
 from kvstore import accept_tls
-from kvstore.addresses import cannot_listen, is_loopback, split_address
 from kvstore.cli.options import AbsolutePath, endpoints_option
 from kvstore.cli.redis_import import import_
 from kvstore.cli.text import say
 from kvstore.client.url import parse_cluster
-from kvstore.errors import StartupError
 from kvstore.gateway.gateway import Gateway, connect_to
+from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
+from kvstore.protocol.errors import StartupError
 from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 
 

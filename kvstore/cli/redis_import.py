@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from kvstore.cli.options import BYTES, output_option
 from kvstore.cli.text import as_json, for_people, print_json, print_table, progress, say
-from kvstore.model import DATABASES
+from kvstore.protocol.model import DATABASES
 
 if TYPE_CHECKING:
     from kvstore.cli.redis_transfer import Server, Transfer

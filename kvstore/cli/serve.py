@@ -19,7 +19,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.descriptors import raise_limit

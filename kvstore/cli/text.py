@@ -22,7 +22,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore.model import Record
+from kvstore.protocol.model import Record
 
 # Categories of characters that could control a terminal: control and format characters (Cc, Cf: escape sequences, text
 # that runs backwards) and line ends (Zl, Zp). Cs is a byte that is not UTF-8. The two joiners are allowed, because

@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore import model
 from kvstore.cli.text import as_json, for_people
+from kvstore.protocol import model
 
 HELP = """Run several operations as one atomic transaction.
 

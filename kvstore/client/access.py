@@ -5,12 +5,12 @@ from __future__ import annotations
 import secrets as random_secrets
 from collections.abc import Sequence
 
-from kvstore import codec
 from kvstore.client.arguments import check_bytes
 from kvstore.client.pool import Route
 from kvstore.client.requests import Requests, expect
 from kvstore.client.seconds import ttl_ms
-from kvstore.model import (
+from kvstore.protocol import codec
+from kvstore.protocol.model import (
     ANYBODY,
     AccessKey,
     AccessList,
@@ -24,7 +24,7 @@ from kvstore.model import (
     RevokedList,
     SetAccess,
 )
-from kvstore.secret import check_secret, hash_of
+from kvstore.protocol.secret import check_secret, hash_of
 
 # A secret has 256 random bits. So nobody can guess it, also not from its hash.
 _SECRET_BYTES = 32

@@ -5,7 +5,7 @@ An argument of a wrong type raises a `TypeError` that names it, before anything 
 
 from __future__ import annotations
 
-from kvstore.model import prefix_end
+from kvstore.protocol.model import prefix_end
 
 
 def check_bytes(name: str, value: object) -> None:

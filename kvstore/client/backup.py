@@ -14,10 +14,9 @@ from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.backup import FORMAT, WITH_ACCESS, WITH_REVOKED, BackupWriter, Header, SavedLease
-from kvstore.errors import Refused, Unavailable
-from kvstore.installed import version
-from kvstore.model import (
+from kvstore.protocol.backup import FORMAT, WITH_ACCESS, WITH_REVOKED, BackupWriter, Header, SavedLease
+from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.model import (
     EXPORT_RECORDS_MAX,
     LEASE_TTL_MS_MIN,
     AccessKey,
@@ -28,9 +27,10 @@ from kvstore.model import (
     RangeResult,
     Record,
 )
-from kvstore.packing import HEADER_BYTES
+from kvstore.protocol.packing import HEADER_BYTES
 from kvstore.system.encryption import encrypting
 from kvstore.system.env import SystemClock, SystemFiles
+from kvstore.system.installed import version
 from kvstore.system.paths import absolute_path
 from kvstore.system.private import private
 

@@ -28,13 +28,13 @@ from typing import cast
 
 from msgspec import Raw
 
-from kvstore import codec
-from kvstore.backoff import backoff_s
 from kvstore.client.deadlines import Deadlines
 from kvstore.client.pool import Link, Pool, Reason, Route
-from kvstore.codec import Answer, ClientFrame, Failure, Read, RelayableFrame, Relayed, ServerFrame
-from kvstore.errors import UNAVAILABLE_CODES, KvError, OutcomeUnknown, Refused, Unavailable, error_for
-from kvstore.model import ErrorResult
+from kvstore.protocol import codec
+from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, RelayableFrame, Relayed, ServerFrame
+from kvstore.protocol.errors import UNAVAILABLE_CODES, KvError, OutcomeUnknown, Refused, Unavailable, error_for
+from kvstore.protocol.model import ErrorResult
+from kvstore.system.backoff import backoff_s
 
 # The first retry comes when a busy leader has about finished its batch. The longest wait keeps the load of refused
 # clients low, and they still notice a recovery within half a second.

@@ -17,8 +17,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Seque
 from inspect import isawaitable
 from typing import Literal, TypeVar
 
-from kvstore import codec, limits, model
-from kvstore.backoff import backoff_s
 from kvstore.client.access import AccessCalls
 from kvstore.client.arguments import bounds, check_bytes, check_int
 from kvstore.client.lease import Lease
@@ -28,9 +26,9 @@ from kvstore.client.requests import expect
 from kvstore.client.seconds import ttl_ms
 from kvstore.client.transaction import Transaction, key_after
 from kvstore.client.watch import Stream, Watch, What
-from kvstore.errors import InternalError, Refused
-from kvstore.installed import not_installed
-from kvstore.model import (
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.model import (
     Add,
     AddResult,
     BackupResult,
@@ -63,6 +61,8 @@ from kvstore.model import (
     TxnResult,
     prefix_end,
 )
+from kvstore.system.backoff import backoff_s
+from kvstore.system.installed import not_installed
 
 Level = Literal["linearizable", "local"]
 # For each level: its number in a request, and the nodes that may answer.

@@ -22,12 +22,12 @@ import os
 from collections.abc import Callable
 from typing import Protocol
 
-from kvstore.addresses import split_address
 from kvstore.client.protocol import SILENCE_S, ClientProtocol
 from kvstore.client.sinks import Sink
 from kvstore.client.tls import ClientTls
-from kvstore.codec import ClientFrame
-from kvstore.errors import KvError
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.codec import ClientFrame
+from kvstore.protocol.errors import KvError
 from kvstore.system.dialling import Dialler
 
 # On a network fit for a cluster, connecting takes a few round trips. A dead address must not delay calls for longer.

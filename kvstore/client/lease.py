@@ -24,8 +24,8 @@ from typing import Protocol
 
 from kvstore.client.blocks import AsyncBlock
 from kvstore.client.seconds import TIMEOUT_MAX_S, ttl_ms
-from kvstore.errors import KvError, Refused, Unavailable
-from kvstore.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
 
 # The store counts a lease in log time. That may be faster than the clock here by this factor: it runs at most 1 %
 # faster than the leader's clock (`server/log_clock.py`). In addition, the leader's clock may be 0.5 % fast, and the

@@ -42,8 +42,8 @@ from kvstore.client.blocks import AsyncBlock
 from kvstore.client.lease import Lease, LeaseCalls
 from kvstore.client.seconds import TIMEOUT_MAX_S, checked_wait, ttl_ms
 from kvstore.client.watch import Watch
-from kvstore.errors import KvError, Refused, Unavailable
-from kvstore.model import (
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.model import (
     Compare,
     Operation,
     Put,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.client.client import Client
-from kvstore.errors import KvError, Refused, Unavailable
-from kvstore.model import Member, NodeStatus
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.model import Member, NodeStatus
 
 
 async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:

@@ -38,15 +38,24 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
-from kvstore import codec
-from kvstore.addresses import split_address
-from kvstore.backoff import backoff_s
 from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.connection import Channel, Connector
 from kvstore.client.url import ENDPOINTS_MAX, Credentials
-from kvstore.codec import ClientFrame, Failure, Hello, HelloAs, ServerFrame, StatusAnswer, StatusRequest, Welcome
-from kvstore.errors import KvError, error_for
-from kvstore.model import NodeStatus
+from kvstore.protocol import codec
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.codec import (
+    ClientFrame,
+    Failure,
+    Hello,
+    HelloAs,
+    ServerFrame,
+    StatusAnswer,
+    StatusRequest,
+    Welcome,
+)
+from kvstore.protocol.errors import KvError, error_for
+from kvstore.protocol.model import NodeStatus
+from kvstore.system.backoff import backoff_s
 from kvstore.system.certificates import LOOK_S
 from kvstore.system.countdown import Countdown
 

@@ -17,10 +17,10 @@ import asyncio
 from collections.abc import Callable
 from typing import cast
 
-from kvstore import codec
 from kvstore.client.sinks import Sink, Sinks
-from kvstore.codec import ClientFrame, Failure, ServerFrame, StatusRequest
-from kvstore.errors import KvError, Refused
+from kvstore.protocol import codec
+from kvstore.protocol.codec import ClientFrame, Failure, ServerFrame, StatusRequest
+from kvstore.protocol.errors import KvError, Refused
 
 # A node that owes answers may send nothing for this long. A healthy node answers within milliseconds; two seconds cover
 # a long pause of its disk or its interpreter. If clients gave up earlier, an overloaded node would do its work twice.

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar, cast
 
-from kvstore import codec, limits, model
 from kvstore.client.call import AdminCall, Call, ReadCall
 from kvstore.client.pool import Route
 from kvstore.client.seconds import checked_timeout
 from kvstore.client.session import WriteCall
 from kvstore.client.wiring import Wired
-from kvstore.errors import InternalError, Refused
-from kvstore.model import CommandsResult, Member, NodeStatus, Range, RangeResult, Txn, TxnResult
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.model import CommandsResult, Member, NodeStatus, Range, RangeResult, Txn, TxnResult
 
 _Result = TypeVar("_Result")
 

@@ -6,7 +6,7 @@ a `ValueError`. Both come before anything is sent.
 
 from __future__ import annotations
 
-from kvstore.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
+from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
 
 # No caller waits through a longer outage, and a forgotten call does not live for ever.
 TIMEOUT_MAX_S = 3600.0

@@ -23,12 +23,12 @@ from collections import OrderedDict
 
 from msgspec import Raw
 
-from kvstore import codec
 from kvstore.client.call import Call, Dispatcher
 from kvstore.client.pool import Reason, Route
-from kvstore.codec import ClientFrame, Write
-from kvstore.errors import InternalError, KvError, OutcomeUnknown, Unavailable, error_for
-from kvstore.model import CloseSession, KeepSession, OpenSession, SessionResult
+from kvstore.protocol import codec
+from kvstore.protocol.codec import ClientFrame, Write
+from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unavailable, error_for
+from kvstore.protocol.model import CloseSession, KeepSession, OpenSession, SessionResult
 from kvstore.system.countdown import Countdown
 
 # The store keeps 1,024 unacknowledged answers of a session (`ANSWERS_MAX` in `state/sessions.py`): `KEEPS` and `WINDOW`

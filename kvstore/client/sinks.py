@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from kvstore.codec import ClientFrame, ServerFrame, Watch, WatchEvents, Watching, WatchProgress
+from kvstore.protocol.codec import ClientFrame, ServerFrame, Watch, WatchEvents, Watching, WatchProgress
 
 
 class Sink(Protocol):

@@ -33,8 +33,8 @@ from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.transaction import Transaction
 from kvstore.client.watch import Watch
 from kvstore.client.wiring import client_closed
-from kvstore.errors import Refused, Unavailable
-from kvstore.model import Event, TxnResult
+from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.model import Event, TxnResult
 
 P = ParamSpec("P")
 T = TypeVar("T")

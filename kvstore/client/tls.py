@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 
 from kvstore.client.url import Cluster
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from kvstore.system.certificates import CertificateFiles, Kept, certificate_files, client_context, read_authorities
 from kvstore.system.dialling import Dialler
 from kvstore.system.tls import Check, TlsStream

@@ -32,9 +32,9 @@ from msgspec.structs import replace
 
 from kvstore.client.arguments import bounds, check_bytes, check_int
 from kvstore.client.blocks import AsyncBlock
-from kvstore.counter import combine, sum_after
-from kvstore.errors import InternalError, Refused
-from kvstore.model import (
+from kvstore.protocol.counter import combine, sum_after
+from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
     KEY_BYTES_MAX,

@@ -21,10 +21,10 @@ from urllib.parse import parse_qsl, urlencode
 
 from msgspec import Struct
 
-from kvstore.addresses import is_loopback, split_address
-from kvstore.errors import KvError, StartupError
-from kvstore.limits import is_node_name
-from kvstore.secret import check_secret, without_secrets
+from kvstore.protocol.addresses import is_loopback, split_address
+from kvstore.protocol.errors import KvError, StartupError
+from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.secret import check_secret, without_secrets
 from kvstore.system.certificates import Kept
 from kvstore.system.paths import absolute_path
 from kvstore.system.private import read_private

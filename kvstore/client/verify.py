@@ -9,13 +9,13 @@ from typing import Literal
 
 from msgspec import Struct
 
-from kvstore.backup import PagedHash
 from kvstore.client.backup import Progress
 from kvstore.client.client import Client
 from kvstore.client.members import member_status, newest_status
 from kvstore.client.transaction import key_after
-from kvstore.errors import KvError
-from kvstore.model import Member
+from kvstore.protocol.backup import PagedHash
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Member
 
 Status = Literal["same", "differs", "unreachable", "another node", "no client address"]
 

@@ -22,11 +22,10 @@ from collections.abc import AsyncIterator, Callable
 
 from msgspec import Struct
 
-from kvstore.backoff import backoff_s
 from kvstore.client.blocks import AsyncBlock
 from kvstore.client.call import BACKOFF_MAX_S, BACKOFF_MIN_S
 from kvstore.client.pool import Link, Pool, Route
-from kvstore.codec import (
+from kvstore.protocol.codec import (
     Answer,
     Failure,
     ServerFrame,
@@ -37,9 +36,10 @@ from kvstore.codec import (
     WatchProgress,
     decode_result,
 )
-from kvstore.codec import Watch as WatchFrame
-from kvstore.errors import UNAVAILABLE_CODES, InternalError, KvError, Refused, Unavailable, error_for
-from kvstore.model import ErrorResult, Event
+from kvstore.protocol.codec import Watch as WatchFrame
+from kvstore.protocol.errors import UNAVAILABLE_CODES, InternalError, KvError, Refused, Unavailable, error_for
+from kvstore.protocol.model import ErrorResult, Event
+from kvstore.system.backoff import backoff_s
 from kvstore.system.countdown import Countdown
 
 # Some thousand small events. They keep a reader busy during a round trip, and a thousand watches still fit into memory.

@@ -25,7 +25,7 @@ from kvstore.client.session import Sessions
 from kvstore.client.tls import ClientTls
 from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream
-from kvstore.errors import Unavailable
+from kvstore.protocol.errors import Unavailable
 from kvstore.system.paths import absolute_path
 
 # Enough for a healthy store. If the session cannot be closed in this time, the store ends it later.

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 
 import hiredis
 
-from kvstore.errors import KvError
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import LOADING, NO_REVISION, TIMEOUT_S, Store
+from kvstore.protocol.errors import KvError
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import NO_LIST, error
 from kvstore.redis.run import find

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from kvstore.errors import Refused
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.requests import Command
+from kvstore.protocol.errors import Refused
 from kvstore.redis.errors import CommandError, not_an_integer, syntax_error, wrong_count
 from kvstore.redis.numbers import integer, natural
 

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.errors import KvError, Refused
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.matching import CHANNEL_BYTES_MAX, check_patterns, fitting, weight_of
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import Store
+from kvstore.protocol.errors import KvError, Refused
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.patterns import pattern

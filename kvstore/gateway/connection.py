@@ -21,7 +21,6 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, cast
 
-from kvstore.errors import KvError
 from kvstore.gateway.handlers import HANDLERS
 from kvstore.gateway.replies import Unwanted
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Requests, size_of
@@ -39,7 +38,8 @@ from kvstore.gateway.store import (
     refusal,
 )
 from kvstore.gateway.transactions import Transaction
-from kvstore.model import Block, WatchedKey
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.keys import database_number

@@ -15,7 +15,7 @@ from operator import itemgetter
 from typing import Any
 
 from kvstore.gateway.requests import Command
-from kvstore.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
+from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
 from kvstore.redis.database import table_id_of
 from kvstore.redis.errors import RequestRefused
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work

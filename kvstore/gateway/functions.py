@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from kvstore.errors import KvError
 from kvstore.gateway.handlers import handler
 from kvstore.gateway.libraries import Library, packed, unpacked
 from kvstore.gateway.lua_values import decoded
@@ -14,6 +13,7 @@ from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.steps import Job
 from kvstore.gateway.store import error_reply
+from kvstore.protocol.errors import KvError
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import Members, Reply
 

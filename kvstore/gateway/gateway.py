@@ -21,11 +21,9 @@ from collections.abc import Callable, Coroutine
 
 from msgspec.structs import replace
 
-from kvstore.addresses import is_loopback, split_address
 from kvstore.client.client import Client
 from kvstore.client.tls import tls_of
 from kvstore.client.url import Cluster, Credentials
-from kvstore.errors import KvError, Refused, Unavailable
 from kvstore.gateway import blocking, callers, channels, functions, information, scanning, scripts, transactions  # noqa: F401
 from kvstore.gateway.blocking import Watches
 from kvstore.gateway.channels import Channels
@@ -37,7 +35,9 @@ from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.scripts import Texts
 from kvstore.gateway.steps import Steps
 from kvstore.gateway.store import NO_REVISION, TIMEOUT_S, Store
-from kvstore.model import Block
+from kvstore.protocol.addresses import is_loopback, split_address
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.model import Block
 from kvstore.redis.database import REDIS_ROOT
 from kvstore.redis.registry import COMMANDS
 from kvstore.shares import ADMINS, Usage

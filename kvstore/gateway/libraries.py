@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 
 from msgspec import DecodeError, Struct, msgpack
 
-from kvstore.backoff import backoff_s
 from kvstore.client.client import Client
-from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.store import LEFT_MIN_S, Store
-from kvstore.model import Put, unchanged
+from kvstore.protocol.errors import OutcomeUnknown, Unavailable
+from kvstore.protocol.model import Put, unchanged
 from kvstore.redis.errors import CommandError
+from kvstore.system.backoff import backoff_s
 
 # Programs that start together all load their library. Each write takes some milliseconds.
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.005, 0.2

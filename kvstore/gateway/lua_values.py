@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import write_real
 from kvstore.redis.reply import NO_LIST, BigNumber, Members, Named, Pairs, Reply, Verbatim

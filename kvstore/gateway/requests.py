@@ -5,7 +5,7 @@ A program sends each command as an array of strings. A person at a terminal may 
 
 from __future__ import annotations
 
-from kvstore.model import REQUEST_BYTES_MAX
+from kvstore.protocol.model import REQUEST_BYTES_MAX
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import integer
 

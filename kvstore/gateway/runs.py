@@ -21,7 +21,7 @@ from kvstore.gateway.lua import Call, Scripts
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import INTERNAL_ERROR, refusal
-from kvstore.model import WatchedKey
+from kvstore.protocol.model import WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count

@@ -27,9 +27,9 @@ from typing import Protocol
 
 from msgspec import DecodeError, msgpack
 
-from kvstore.errors import Unavailable
 from kvstore.gateway.lua import Scripts
 from kvstore.gateway.runs import Ask, Failed, Outcome, Question, Task, carry_out
+from kvstore.protocol.errors import Unavailable
 from kvstore.redis.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
 

@@ -18,8 +18,6 @@ from functools import partial
 
 from msgspec import Struct, msgpack
 
-from kvstore.backoff import backoff_s
-from kvstore.errors import KvError
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
@@ -27,10 +25,12 @@ from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Part, Question, Run, Task
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Answered, Store, error_reply, loading, refusal
-from kvstore.model import Block, WatchedKey
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
 from kvstore.redis.reply import error
+from kvstore.system.backoff import backoff_s
 
 # More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64

@@ -22,10 +22,10 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from kvstore import versions
 from kvstore.client.client import Client
-from kvstore.errors import KvError, OutcomeUnknown, Refused, Unavailable
-from kvstore.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
+from kvstore.protocol import versions
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers
 from kvstore.redis.reply import error
 from kvstore.shares import ADMINS, Caller

@@ -17,7 +17,7 @@ from kvstore.gateway.runs import CALL_FUNCTIONS, keys_of
 from kvstore.gateway.scripts import RUN_SCRIPTS, with_texts
 from kvstore.gateway.steps import Job
 from kvstore.gateway.store import NO_REVISION, refusal
-from kvstore.model import Block, WatchedKey
+from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import COMMANDS

@@ -17,7 +17,7 @@ import asyncio
 import hashlib
 from collections.abc import Iterable, Sequence
 
-from kvstore.model import Member
+from kvstore.protocol.model import Member
 from kvstore.raft.wire.connection import UNBORN, Hello
 from kvstore.raft.wire.transport import Connection, Identity, Transport
 from kvstore.system.countdown import Countdown

@@ -18,8 +18,8 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from kvstore.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.model import Member
+from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
+from kvstore.protocol.model import Member
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from kvstore.errors import KvError
-from kvstore.model import Member, PeerStatus
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft.engine import Engine
 
 

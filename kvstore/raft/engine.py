@@ -41,7 +41,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Clock

@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, Protocol
 
-from kvstore.model import Checkpoint as Checkpoint
+from kvstore.protocol.model import Checkpoint as Checkpoint
 
 
 class EntryKind(IntEnum):

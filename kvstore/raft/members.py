@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
-from kvstore import limits
-from kvstore.errors import Refused
-from kvstore.model import Member
+from kvstore.protocol import limits
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import Member
 from kvstore.raft.fsm import EntryKind
 
 CONFIGURATION_FORMAT = 1

@@ -24,9 +24,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from kvstore.errors import InternalError, KvError, Refused, StartupError, Unavailable
-from kvstore.meters import Meter
-from kvstore.model import Member, PeerStatus
+from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
+from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
 from kvstore.raft import proofs
 from kvstore.raft.alarm import Alarm
@@ -53,6 +52,7 @@ from kvstore.raft.wire.messages import AppendReply, Message, PreVoteReply, ReadA
 from kvstore.raft.wire.outbox import Outbox
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Log
+from kvstore.system.meters import Meter
 from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.work import Slices
 

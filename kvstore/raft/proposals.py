@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvstore.errors import KvError, OutcomeUnknown, Unavailable
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 
 Proposed = Callable[[Any, KvError | None], None]
 """`done(result, None)`: applied, with this result. `done(None, Unavailable)`: surely not in the log. `done(None,

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from kvstore.errors import KvError, Unavailable
+from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.engine import Engine
 from kvstore.raft.members import Configuration
 from kvstore.raft.wire.messages import Message, ReadAck, ReadProbe, ReadReply, ReadRequest

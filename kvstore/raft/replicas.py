@@ -18,7 +18,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from kvstore.raft.engine import Engine
 from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.snapshot.snapshots import Snapshots

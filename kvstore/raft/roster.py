@@ -27,7 +27,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from kvstore.model import Member
+from kvstore.protocol.model import Member
 from kvstore.raft import proofs
 from kvstore.raft.config import RaftConfig
 from kvstore.raft.members import MEMBERS_MAX, Configuration

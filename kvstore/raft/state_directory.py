@@ -17,7 +17,7 @@ import re
 
 import google_crc32c
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.system.env import Files
 
 _POINTER = "CURRENT"

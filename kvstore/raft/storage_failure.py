@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from kvstore.errors import Unavailable
+from kvstore.protocol.errors import Unavailable
 from kvstore.raft.log.wal import SEGMENT_BYTES
 from kvstore.system.env import Files
 from kvstore.system.shortage import OF_DISK, lacked_by

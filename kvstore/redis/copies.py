@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from kvstore.model import prefix_end
+from kvstore.protocol.model import prefix_end
 from kvstore.redis.database import Database, Key
 from kvstore.redis.registry import ALL, NO_KEYS, Args, command
 from kvstore.redis.reply import Reply

@@ -5,7 +5,7 @@ A key that has expired is hidden from that moment. It is deleted by the next com
 
 from __future__ import annotations
 
-from kvstore.model import prefix_end
+from kvstore.protocol.model import prefix_end
 from kvstore.redis.database import EXPIRY, GARBAGE, Database
 from kvstore.redis.registry import NO_KEYS, Args, command
 from kvstore.redis.reply import Reply

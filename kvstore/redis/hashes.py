@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from itertools import islice
 
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.database import Database, Kind
 from kvstore.redis.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.numbers import decimal_sum, integer, random_count, real

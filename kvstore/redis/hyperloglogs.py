@@ -23,7 +23,7 @@ import struct
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 
-from kvstore.model import INT64_MAX
+from kvstore.protocol.model import INT64_MAX
 from kvstore.redis.database import Database, Kind
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import ALL, Args, command

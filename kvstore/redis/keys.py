@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from itertools import islice
 
-from kvstore.model import DATABASES
+from kvstore.protocol.model import DATABASES
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
 from kvstore.redis.errors import CommandError, no_such_key, syntax_error
 from kvstore.redis.numbers import integer

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from decimal import Decimal, localcontext
 
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.errors import CommandError, not_a_float, not_an_integer
 
 # INCRBYFLOAT and HINCRBYFLOAT write at most this many digits after the point.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
-from kvstore.model import INT64_MAX
+from kvstore.protocol.model import INT64_MAX
 from kvstore.redis.database import Database, Key, Kind
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import integer, real

@@ -6,7 +6,7 @@ import math
 from collections.abc import Set
 from itertools import islice
 
-from kvstore.model import INT64_MAX
+from kvstore.protocol.model import INT64_MAX
 from kvstore.redis.database import Database, Kind
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import random_count, write_real

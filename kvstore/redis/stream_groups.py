@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec import Struct, field
 
-from kvstore.model import prefix_end
+from kvstore.protocol.model import prefix_end
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError
 from kvstore.redis.stream_ids import HIGHEST, LOWEST

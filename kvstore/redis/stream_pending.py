@@ -6,7 +6,7 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore.model import INT64_MAX
+from kvstore.protocol.model import INT64_MAX
 from kvstore.redis import stream_ids
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError, syntax_error

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec import Struct, field
 
-from kvstore.model import RESULT_BYTES_MAX
+from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.redis import stream_ids
 from kvstore.redis.database import Database, Key, Kind, decode_record
 from kvstore.redis.stream_ids import HIGHEST, LOWEST

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, key_too_long, value_too_long
 from kvstore.redis.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.numbers import decimal_sum, integer

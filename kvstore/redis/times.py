@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import integer, real

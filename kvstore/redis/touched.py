@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from kvstore.model import DATABASES, prefix_end
+from kvstore.protocol.model import DATABASES, prefix_end
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.registry import COMMANDS, Args
 

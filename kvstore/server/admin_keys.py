@@ -14,9 +14,9 @@ from contextlib import suppress
 import msgspec
 from msgspec import Struct
 
-from kvstore.errors import Refused
-from kvstore.limits import check_mutation
-from kvstore.model import SetAccess
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.limits import check_mutation
+from kvstore.protocol.model import SetAccess
 from kvstore.state.access import Access
 from kvstore.system.env import Clock, Files, Log
 from kvstore.system.shortage import lacked_by

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore import codec
-from kvstore.errors import KvError, Refused, Unavailable
+from kvstore.protocol import codec
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.ports import ClientConnection
 from kvstore.state.access import NODE

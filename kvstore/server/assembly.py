@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvstore import versions
+from kvstore.protocol import versions
 from kvstore.raft.config import RaftConfig
 from kvstore.raft.node import RaftNode
 from kvstore.server.node import ServerNode, ServerOptions

@@ -27,9 +27,8 @@ from typing import Any
 
 from msgspec import Raw
 
-from kvstore import codec, model, versions
-from kvstore.errors import KvError, Unavailable
-from kvstore.meters import Meter
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.failures import not_leading, shutting_down
 from kvstore.server.log_clock import LogClock
@@ -38,6 +37,7 @@ from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.meters import Meter
 
 # Large enough that framing and syncing cost almost nothing for each request. Small enough to send, sync and apply an
 # entry in a few milliseconds, so that no follower waits long for it.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.addresses import split_address
-from kvstore.errors import KvError
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import KvError
 from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts, has_host, node_contexts
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from msgspec import Raw
 
-from kvstore import codec, model, versions
+from kvstore.protocol import codec, model, versions
 from kvstore.raft.node import RaftNode
 from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.batcher import Batcher

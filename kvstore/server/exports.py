@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from kvstore import codec, model
-from kvstore.errors import Unavailable
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import Unavailable
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.export import Export
 from kvstore.state.machine import Machine

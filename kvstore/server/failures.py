@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Raw
 
-from kvstore import codec, model
-from kvstore.errors import KvError, Unavailable
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 
 

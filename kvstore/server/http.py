@@ -25,7 +25,7 @@ from typing import cast
 from aiohttp import web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from kvstore.server.identity import is_loopback
 from kvstore.server.metrics import Observed, registry_of
 from kvstore.server.quota import QUOTA

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvstore import work
-from kvstore.errors import KvError, Refused, Unavailable
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.shares import ADMINS
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment

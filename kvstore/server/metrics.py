@@ -8,11 +8,11 @@ from typing import Any, Protocol
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import CollectorRegistry
 
-from kvstore import model
-from kvstore.meters import BOUNDS_S, Meter
+from kvstore.protocol import model
 from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
 from kvstore.server.native import NativeStats
 from kvstore.server.quota import QUOTA
+from kvstore.system.meters import BOUNDS_S, Meter
 
 
 class Observed(Protocol):

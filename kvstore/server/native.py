@@ -33,8 +33,8 @@ from typing import Protocol, cast
 
 from msgspec import Struct
 
-from kvstore import codec
-from kvstore.errors import KvError, Refused, Unavailable, error_for
+from kvstore.protocol import codec
+from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
 from kvstore.server.failures import share_used, shutting_down
 from kvstore.server.ports import ClientConnection, Reply
 from kvstore.server.throttle import HOLD_S, Throttle, is_sign_of_life

@@ -35,10 +35,9 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 from msgspec import Struct
 
-from kvstore import codec, limits, model, versions
-from kvstore.addresses import cannot_listen
-from kvstore.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.meters import Meter
+from kvstore.protocol import codec, limits, model, versions
+from kvstore.protocol.addresses import cannot_listen
+from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.birth import Birth, born_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.storage_failure import StorageFailure, check_room
@@ -66,6 +65,7 @@ from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.system.certificates import CertificateFiles
 from kvstore.system.env import Environment, Log
+from kvstore.system.meters import Meter
 from kvstore.work import pause
 
 if TYPE_CHECKING:

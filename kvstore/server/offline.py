@@ -11,9 +11,9 @@ from typing import Any, BinaryIO
 
 from msgspec import Struct
 
-from kvstore import backup
-from kvstore.errors import Refused, StartupError
-from kvstore.model import AccessKey, Member
+from kvstore.protocol import backup
+from kvstore.protocol.errors import Refused, StartupError
+from kvstore.protocol.model import AccessKey, Member
 from kvstore.raft.birth import born_id, founding_id, from_backup
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal

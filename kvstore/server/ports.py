@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from kvstore import codec
+from kvstore.protocol import codec
 from kvstore.shares import Caller, Usage
 from kvstore.system.x509 import Certificate
 

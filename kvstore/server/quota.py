@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from typing import Final
 
-from kvstore import model
-from kvstore.errors import Refused
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused
 from kvstore.redis.growth import frees, grows
 from kvstore.state.machine import Machine
 from kvstore.system.env import Log

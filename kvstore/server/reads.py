@@ -28,8 +28,8 @@ from typing import NamedTuple
 
 from msgspec import Raw
 
-from kvstore import codec, model
-from kvstore.errors import KvError, Refused, Unavailable
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.exports import Exports
 from kvstore.server.failures import refusal, share_used, shutting_down

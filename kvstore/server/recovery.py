@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 
-from kvstore.errors import InternalError, KvError, StartupError
+from kvstore.protocol.errors import InternalError, KvError, StartupError
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog

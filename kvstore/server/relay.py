@@ -28,9 +28,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from kvstore import codec
-from kvstore.errors import KvError, OutcomeUnknown, Refused, Unavailable
-from kvstore.model import RESULT_BYTES_MAX
+from kvstore.protocol import codec
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
 from kvstore.server.failures import not_leading, share_used, shutting_down

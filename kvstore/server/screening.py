@@ -20,8 +20,8 @@ from functools import partial
 
 from msgspec import Raw
 
-from kvstore import codec, model
-from kvstore.errors import KvError
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
 from kvstore.server.batcher import Batcher
 from kvstore.server.failures import share_used

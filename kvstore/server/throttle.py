@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from kvstore import codec
+from kvstore.protocol import codec
 
 # A burst of one second's worth is served at once. With this, a burst of three seconds' worth is served in full. It is
 # well below a client's default timeout, so the client hears the reason and tries again.

@@ -41,8 +41,8 @@ from operator import attrgetter
 from intervaltree import IntervalTree
 from msgspec import Raw
 
-from kvstore import codec, limits, model
-from kvstore.errors import KvError, Refused, Unavailable
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.admission import ended
 from kvstore.server.failures import refusal, share_used, shutting_down

@@ -26,10 +26,19 @@ from copy import copy
 
 from msgspec.structs import replace
 
-from kvstore import model
-from kvstore.errors import Refused
-from kvstore.model import ANYBODY, AccessKey, AccessList, AccessSecret, AddSecret, EndSecret, RemoveAccess, SetAccess
-from kvstore.secret import hash_of
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import (
+    ANYBODY,
+    AccessKey,
+    AccessList,
+    AccessSecret,
+    AddSecret,
+    EndSecret,
+    RemoveAccess,
+    SetAccess,
+)
+from kvstore.protocol.secret import hash_of
 from kvstore.shares import ADMINS
 from kvstore.state import layout
 from kvstore.state.layout import ACCESS, FORMAT, M_ACCESS, REVOKED, AccessRecord, check_format, family_end

@@ -13,9 +13,9 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore import codec, model, versions
-from kvstore.errors import KvError, Refused, Unavailable
-from kvstore.model import Block, CommandsResult, RunCommands, WatchedKey
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import REDIS_ROOT, Shared
 from kvstore.redis.errors import RequestRefused

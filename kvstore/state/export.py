@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from itertools import chain
 
-from kvstore import model
-from kvstore.model import Range, Record
+from kvstore.protocol import model
+from kvstore.protocol.model import Range, Record
 from kvstore.state.txn import fill_page
 
 

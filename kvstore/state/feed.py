@@ -16,7 +16,7 @@ from collections.abc import Generator, Iterator, Sequence
 
 from msgspec import Struct
 
-from kvstore import codec, model
+from kvstore.protocol import codec, model
 from kvstore.state import layout
 from kvstore.state.layout import HISTORY, check_format, family_end, pack_u64, record_of
 from kvstore.state.mvcc import Change, Overlay, Records

@@ -2,7 +2,7 @@
 
 | key | holds |
 |---|---|
-| `k` + user key | the current record in packed form (`kvstore/packing.py`) |
+| `k` + user key | the current record in packed form (`kvstore/protocol/packing.py`) |
 | `i` + epoch + escaped user key + mod revision | a replaced record, and the revision that replaced it |
 | `h` + first revision | the changes of one log entry: log time, and the events in order |
 | `o` + log index | what this entry did to sessions: requests with their answers, opened and ended sessions |
@@ -34,9 +34,9 @@ import struct
 
 import msgspec
 
-from kvstore import packing
-from kvstore.errors import StartupError
-from kvstore.model import AccessKey, Record
+from kvstore.protocol import packing
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import AccessKey, Record
 
 FORMAT = packing.FORMAT
 

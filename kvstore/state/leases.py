@@ -29,8 +29,8 @@ from heapq import nsmallest
 
 from msgspec import Struct
 
-from kvstore import model
-from kvstore.errors import Refused
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused
 from kvstore.shares import Usage
 from kvstore.state import layout
 from kvstore.state.deadlines import Deadlines

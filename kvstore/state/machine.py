@@ -29,10 +29,10 @@ from weakref import WeakSet
 
 import msgspec
 
-from kvstore import codec, model, versions
-from kvstore.errors import InternalError, Refused, StartupError, Unavailable
-from kvstore.limits import is_read_only
-from kvstore.model import (
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import InternalError, Refused, StartupError, Unavailable
+from kvstore.protocol.limits import is_read_only
+from kvstore.protocol.model import (
     Checkpoint,
     CloseSession,
     Compact,

@@ -22,7 +22,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from kvstore import versions
+from kvstore.protocol import versions
 from kvstore.state import layout
 from kvstore.state.access import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, OldBudget, Pairs

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.model import Add, Delete, Mutation, Put, Range, Read, RunCommands, Txn
+from kvstore.protocol.model import Add, Delete, Mutation, Put, Range, Read, RunCommands, Txn
 
 # Reading this many keys takes about 15 ms, without a pause. Further keys are read when they are needed.
 _KEYS_MAX = 4096

@@ -24,9 +24,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
-from kvstore import versions
-from kvstore.errors import Refused
-from kvstore.model import (
+from kvstore.protocol import versions
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import (
     ANYBODY,
     INT64_MAX,
     AccessKey,

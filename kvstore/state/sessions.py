@@ -26,8 +26,8 @@ from collections.abc import Callable, Iterable
 from itertools import islice, zip_longest
 from typing import Any
 
-from kvstore.codec import BatchItem
-from kvstore.errors import Refused
+from kvstore.protocol.codec import BatchItem
+from kvstore.protocol.errors import Refused
 from kvstore.shares import ADMINS, Usage
 from kvstore.state import layout
 from kvstore.state.deadlines import Deadlines

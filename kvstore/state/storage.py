@@ -37,7 +37,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.state.gaps import Gaps
 from kvstore.system.compactor import Compactor
 from kvstore.system.shortage import errno_in

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
 
-from kvstore.errors import KvError, StartupError
+from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.paths import absolute_path
 from kvstore.system.private import check_private
 from kvstore.system.x509 import Authorities, Certificate, authorities_in, claimed_by, shown_by

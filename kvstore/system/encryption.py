@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from io import BufferedReader
 from typing import Any, BinaryIO, Literal
 
-from kvstore.errors import Refused, StartupError
-from kvstore.installed import not_installed
+from kvstore.protocol.errors import Refused, StartupError
+from kvstore.system.installed import not_installed
 from kvstore.system.private import check_private
 
 _MAGIC = b"age-encryption.org/"

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
-from kvstore.addresses import split_address
-from kvstore.errors import StartupError
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import StartupError
 from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares_of
 from kvstore.system.dialling import Dialler
 from kvstore.system.private import make_private_directories

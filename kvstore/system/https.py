@@ -7,7 +7,7 @@ import logging
 import ssl
 from collections.abc import Callable
 
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from kvstore.system.certificates import Kept, certificate_files, is_of_a_node, server_context
 from kvstore.system.tls import Acceptor
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 
 
 def absolute_path(path: str | os.PathLike[str]) -> str:

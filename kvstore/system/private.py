@@ -11,7 +11,7 @@ import os
 import shlex
 import stat
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 
 # Enough for a name and a secret. A larger file is something else.
 _SECRET_BYTES_MAX = 4096

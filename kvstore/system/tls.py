@@ -31,7 +31,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from kvstore.errors import KvError, Refused, Unavailable
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts
 from kvstore.system.countdown import Cancellable, Countdown
 from kvstore.system.tls_errors import why_failed

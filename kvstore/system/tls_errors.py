@@ -9,7 +9,7 @@ from __future__ import annotations
 import ssl
 import time
 
-from kvstore.errors import Refused
+from kvstore.protocol.errors import Refused
 from kvstore.system.certificates import CertificateFiles, time_of
 
 _CLOCKS = "see that the clocks of both machines are right"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from time import time
 from typing import Protocol
 
-from kvstore.errors import KvError, Refused
+from kvstore.protocol.errors import KvError, Refused
 from kvstore.system.certificates import LOOK_S
 from kvstore.system.countdown import Cancellable
 from kvstore.system.x509 import Authorities, Certificate, Purpose

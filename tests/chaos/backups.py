@@ -18,10 +18,10 @@ from typing import Any
 
 import kvstore
 from kvstore import Client
-from kvstore.backup import PagedHash, read_backup
 from kvstore.client.transaction import key_after
-from kvstore.errors import KvError, Refused
-from kvstore.model import RESTORED_AHEAD
+from kvstore.protocol.backup import PagedHash, read_backup
+from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.model import RESTORED_AHEAD
 from tests.checkers.verdict import Inconsistent
 from tests.cluster.harness import run_command
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import sys
 
 from kvstore.cli.main import run
-from kvstore.codec import BatchItem
+from kvstore.protocol.codec import BatchItem
 from kvstore.state.sessions import Session, Sessions
 
 _admit = Sessions.admit

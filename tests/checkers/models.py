@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from kvstore.model import INT64_MAX, INT64_MIN
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from tests.checkers.history import Entry
 from tests.checkers.linearizability import UNKNOWN
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from kvstore.model import Event
+from kvstore.protocol.model import Event
 from tests.checkers.history import Entry
 from tests.checkers.verdict import Inconsistent
 

@@ -6,7 +6,7 @@ import os
 import signal
 
 from kvstore.cli.main import main
-from kvstore.model import Operation, Put
+from kvstore.protocol.model import Operation, Put
 from kvstore.state import txn
 from kvstore.state.mvcc import Overlay
 

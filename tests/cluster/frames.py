@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Raw
 
-from kvstore import codec, model
+from kvstore.protocol import codec, model
 
 
 def write_of(value: bytes) -> codec.Write:

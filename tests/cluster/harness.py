@@ -26,7 +26,8 @@ from pathlib import Path
 from types import TracebackType
 
 import kvstore
-from kvstore import Client, NodeStatus, codec
+from kvstore import Client, NodeStatus
+from kvstore.protocol import codec
 from kvstore.server.identity import meta_of
 from kvstore.system.certificates import CertificateFiles, client_context
 from kvstore.system.env import SystemFiles

@@ -12,10 +12,11 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from kvstore import NodeStatus, versions
+from kvstore import NodeStatus
 from kvstore.cli import join
 from kvstore.cli.main import run
-from kvstore.errors import InternalError
+from kvstore.protocol import versions
+from kvstore.protocol.errors import InternalError
 from kvstore.state.machine import Machine
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Put, Refused
-from kvstore.model import RESTORED_AHEAD
+from kvstore.protocol.model import RESTORED_AHEAD
 from kvstore.raft.state_directory import StateDirectory
 from kvstore.state.layout import CURRENT
 from kvstore.state.storage import RocksStorage

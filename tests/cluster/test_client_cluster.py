@@ -14,10 +14,10 @@ import kvstore
 from kvstore import Client
 from kvstore.client.connection import ConnectionEvents, TcpConnector
 from tests.cluster.harness import ClusterProcesses
-from tests.suites.client_suite import KvFactory
-from tests.suites.lease_suite import LeaseSuite
-from tests.suites.lock_suite import LockSuite
-from tests.suites.watch_suite import WatchSuite
+from tests.kvstore.suites.client_suite import KvFactory
+from tests.kvstore.suites.lease_suite import LeaseSuite
+from tests.kvstore.suites.lock_suite import LockSuite
+from tests.kvstore.suites.watch_suite import WatchSuite
 
 
 @pytest.fixture(scope="module")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import codec
-from kvstore.errors import Refused
+from kvstore.protocol import codec
+from kvstore.protocol.errors import Refused
 from tests.cluster.harness import ClusterProcesses, run_command, until
 from tests.cluster.test_processes import refusal
 from tests.patience import PATIENCE_S

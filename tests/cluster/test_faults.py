@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kvstore import codec
+from kvstore.protocol import codec
 from tests.chaos.cluster import ProxiedCluster
 from tests.cluster.frames import read_of, value_in, write_of
 from tests.cluster.harness import ClusterProcesses, until

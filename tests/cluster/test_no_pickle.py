@@ -2,7 +2,7 @@
 unpickling writes a mark.
 
 There are writes, membership changes, the loss of a leader, restarts from disk, a snapshot to a node that was away, and
-pickles from peers and clients. `tests/unit/test_engine.py` checks which private names of pysyncobj are used.
+pickles from peers and clients. `tests/kvstore/raft/test_engine.py` checks which private names of pysyncobj are used.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import kvstore
-from kvstore import codec
+from kvstore.protocol import codec
 from tests.chaos.campaign import Campaign, Options
 from tests.chaos.cluster import ProxiedCluster
 from tests.chaos.faults import FollowerOneWay, HalfOpen, LeaderHearsNothing, LeaderUnheard

@@ -24,7 +24,7 @@ from random import Random
 import pytest
 
 import kvstore
-from kvstore.model import Member
+from kvstore.protocol.model import Member
 from kvstore.raft.birth import founding_id
 from kvstore.server.node import ServerOptions
 from tests.cluster.harness import free_ports, until

@@ -22,7 +22,8 @@ from random import Random
 from msgspec import Raw
 
 import kvstore
-from kvstore import Client, NodeStatus, OutcomeUnknown, Range, RangeResult, Unavailable, codec
+from kvstore import Client, NodeStatus, OutcomeUnknown, Range, RangeResult, Unavailable
+from kvstore.protocol import codec
 from tests.cluster.harness import ClusterProcesses
 from tests.cluster.histories import Ledger, everything, write
 from tests.length import length

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Client, OutcomeUnknown, Unavailable, versions
-from kvstore.backup import BackupWriter, Header
-from kvstore.model import Record
+from kvstore import Client, OutcomeUnknown, Unavailable
+from kvstore.protocol import versions
+from kvstore.protocol.backup import BackupWriter, Header
+from kvstore.protocol.model import Record
 from tests.cluster.harness import COMMAND, ROOT, ClusterProcesses, run_command, until
 from tests.patience import PATIENCE_S
 

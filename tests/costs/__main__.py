@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from kvstore import model
+from kvstore.protocol import model
 from tests.costs import inputs, trial
 from tests.costs.trial import Cost
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-from kvstore import codec, model
-from kvstore.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
+from kvstore.protocol import codec, model
+from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
 from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_REQUESTS_MAX
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from typing import get_args
 
-from kvstore import model
+from kvstore.protocol import model
 from kvstore.redis.run import COMMANDS
 from tests.costs import inputs
 from tests.imports import ROOT

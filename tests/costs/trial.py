@@ -20,8 +20,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from kvstore import codec, limits, model, versions, work
-from kvstore.errors import Refused
+from kvstore import work
+from kvstore.protocol import codec, limits, model, versions
+from kvstore.protocol.errors import Refused
 from kvstore.state.access import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage import RocksStorage

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from rich.console import Console
 
-from kvstore.backup import read_backup
+from kvstore.protocol.backup import read_backup
 from services.tools.seed.people import user
 from tests.chaos_shop.campaign import under_way
 from tests.cluster.harness import until

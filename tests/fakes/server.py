@@ -15,8 +15,8 @@ from typing import Any, Protocol, cast
 
 from msgspec import Raw
 
-from kvstore import codec, limits, model
-from kvstore.codec import (
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.codec import (
     Answer,
     ClientFrame,
     Failure,
@@ -28,8 +28,8 @@ from kvstore.codec import (
     Welcome,
     Write,
 )
-from kvstore.errors import Refused
-from kvstore.model import (
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import (
     Add,
     AddResult,
     CloseSession,

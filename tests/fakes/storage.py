@@ -8,7 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.state.storage import StorageFailed
 
 

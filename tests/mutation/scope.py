@@ -6,7 +6,7 @@ from pathlib import Path
 
 # The modules that decide on money, stock, rights, idempotency, erasure, sessions and leases.
 MODULES = (
-    "kvstore/counter.py",
+    "kvstore/protocol/counter.py",
     "kvstore/client/transaction.py",
     "kvstore/server/admin_keys.py",
     "kvstore/server/admission.py",
@@ -42,14 +42,13 @@ MODULES = (
 
 # Tests that run the product in their own process. A fault exists only in the memory of one process.
 TESTS = (
-    "tests/unit/test_access.py",
-    "tests/unit/test_admin_keys.py",
-    "tests/unit/test_admission.py",
-    "tests/unit/test_client_transaction.py",
-    "tests/unit/test_embedded.py",
-    "tests/unit/test_old_entries.py",
-    "tests/unit/test_state_*.py",
-    "tests/property/*.py",
+    "tests/kvstore/server/test_access.py",
+    "tests/kvstore/server/test_admin_keys.py",
+    "tests/kvstore/server/test_admission.py",
+    "tests/kvstore/client/test_transaction.py",
+    "tests/kvstore/test_embedded.py",
+    "tests/kvstore/state/*.py",
+    "tests/services/orders/*.py",
     "tests/services/*.py",
 )
 NOT_AMONG_THEM = (
@@ -62,12 +61,10 @@ NOT_AMONG_THEM = (
     "tests/services/test_services_page.py",
     "tests/services/test_shoppers.py",
     "tests/services/test_work_metrics.py",
-    "tests/property/test_state_kill.py",
-    # Left out: tests of the simulation's checks, the auditor, the log and consensus.
+    "tests/kvstore/state/test_kill.py",
+    # Left out: tests of the simulation's checks, and of the auditor.
     "tests/services/test_audit.py",
     "tests/selftests/test_checkers_property.py",
-    "tests/property/test_guard_property.py",
-    "tests/property/test_wal_machine.py",
 )
 
 

@@ -27,12 +27,12 @@ from services.payments.signatures import sign
 from services.web.connections import BoundedRunner
 from services.web.tokens import Role
 from tests.cluster.harness import ROOT
+from tests.kvstore.server.fakes import RecordingLog
 from tests.pages.conftest import Pages
 from tests.pages.visitor import Visitor
 from tests.patience import PATIENCE_S
 from tests.security.effort import effort_of
 from tests.services.psp import API_KEY, WEBHOOK_SECRET
-from tests.unit.server_fakes import RecordingLog
 
 TEXTS = [
     *(b"", b" ", b"\0", b"\xff", b"\xed\xa0\x80", b"..", b"/", b"%", b"{}", b"[", b'"', b"a\r\nb", b"-1", b"0", b"nan"),

@@ -20,21 +20,22 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from kvstore import codec, model
-from kvstore.addresses import split_address
 from kvstore.cli.certs import read_certificate
 from kvstore.client.url import parse_cluster
-from kvstore.errors import StartupError
+from kvstore.protocol import codec, model
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import StartupError
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.certificates import CertificateFiles, node_contexts
 from kvstore.system.tls import HANDSHAKE_S
 from tests.cluster.harness import GREETING, ClusterProcesses
 from tests.fakes.pki import Pki
+from tests.kvstore.raft.wire import test_transport
+from tests.kvstore.system import test_tls
 from tests.patience import PATIENCE_S
 from tests.security.effort import effort_of
 from tests.security.malformed import damaged, value_of
-from tests.unit import test_tls, test_transport
 
 # The most processor time of one case. Usual ones take some milliseconds.
 CASE_S: Final = 2.0

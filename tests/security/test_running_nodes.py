@@ -11,14 +11,14 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from kvstore import codec, model, versions
+from kvstore.protocol import codec, model, versions
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.certificates import client_context
 from tests.cluster.harness import GREETING, ClusterProcesses, until
 from tests.fakes.pki import Pki
+from tests.kvstore.raft.wire.test_transport import PREFIX
 from tests.patience import PATIENCE_S
 from tests.security.test_doors import peer_frame
-from tests.unit.test_transport import PREFIX
 
 SECRET = b"only for the client"
 READ = codec.encode_frame(codec.Read(2, codec.ReadLevel.LOCAL, 0, Raw(codec.encode_request(model.Range(b"a", b"z")))))

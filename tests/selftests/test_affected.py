@@ -20,8 +20,8 @@ FILES = {
     "tests/services/test_page.py": "from tests.services import page",
     "tests/services/test_sessions.py": "from services import sessions",
     "tests/services/test_throttle.py": "from services import throttle",
-    "tests/unit/test_floors.py": "",
-    "tests/unit/test_limits.py": "",
+    "tests/repository/test_layers.py": "",
+    "tests/kvstore/protocol/test_limits.py": "",
 }
 
 
@@ -38,14 +38,17 @@ def test_the_nearest_tests_come_first() -> None:
     assert list(near_tests(["services/throttle.py"]).items()) == [
         ("tests/services/test_throttle.py", 1),
         ("tests/services/test_everything.py", 1),  # it imports more than the throttle
-        ("tests/unit/test_floors.py", 1),
+        ("tests/repository/test_layers.py", 1),
         ("tests/services/test_sessions.py", 2),
     ]
 
 
 @pytest.mark.usefixtures("repository")
 def test_a_changed_test_is_the_nearest() -> None:
-    assert near_tests(["tests/unit/test_limits.py"]) == {"tests/unit/test_limits.py": 0, "tests/unit/test_floors.py": 1}
+    assert near_tests(["tests/kvstore/protocol/test_limits.py"]) == {
+        "tests/kvstore/protocol/test_limits.py": 0,
+        "tests/repository/test_layers.py": 1,
+    }
 
 
 @pytest.mark.usefixtures("repository")
@@ -58,7 +61,7 @@ def test_a_page_reaches_the_tests_that_name_it() -> None:
 def test_a_fixture_reaches_all_tests_of_its_folder() -> None:
     found = near_tests(["tests/services/conftest.py"])
     services = {name for name in FILES if name.startswith("tests/services/test_")}
-    assert {name for name, distance in found.items() if distance == 1} == {*services, "tests/unit/test_floors.py"}
+    assert {name for name, distance in found.items() if distance == 1} == {*services, "tests/repository/test_layers.py"}
 
 
 def test_the_change_is_uncommitted_work_the_branch_or_the_last_commit(

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvstore import Client, Refused
-from kvstore.model import Event, PutResult, Record
+from kvstore.protocol.model import Event, PutResult, Record
 from tests.checkers.history import Entry, History
 from tests.checkers.scenario import failed, ok, unknown
 from tests.checkers.verdict import Inconsistent

@@ -14,9 +14,10 @@ from random import Random
 import pytest
 
 import kvstore
-from kvstore import Add, Client, Delete, Put, Range, RangeResult, Txn, TxnResult, model
-from kvstore.codec import Read, Write
-from kvstore.model import Mutation, Result
+from kvstore import Add, Client, Delete, Put, Range, RangeResult, Txn, TxnResult
+from kvstore.protocol import model
+from kvstore.protocol.codec import Read, Write
+from kvstore.protocol.model import Mutation, Result
 from tests.checkers.history import History, Outcome
 from tests.checkers.verdict import Inconsistent
 from tests.fakes.server import FakeCluster, FakeNode, FakeStore, answer, apply_and_lose, swallow

@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-from kvstore.errors import StartupError
-from kvstore.model import Member
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import Member
 from kvstore.raft.guard import DeliverAck, Guard
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
 from tests.fakes.files import FaultyFile, FaultyFiles, keep_random
-from tests.raft_fixtures import Answer, data
+from tests.kvstore.raft.fixtures import Answer, data
 from tests.simulation.checks.checked_cluster import (
     CheckedCluster,
     breaks,

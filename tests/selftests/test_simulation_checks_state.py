@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec import Raw
 
-from kvstore import codec, model
-from kvstore.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
-from kvstore.model import Member
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
+from kvstore.protocol.model import Member
 from kvstore.raft.changes import Changes
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.members import Configuration
@@ -20,8 +20,8 @@ from kvstore.raft.reads import ReadIndex
 from kvstore.state.machine import Machine
 from kvstore.state.sessions import Sessions
 from tests.fakes.storage import MemoryDisk
-from tests.raft_cluster import PayloadList
-from tests.raft_fixtures import Answer, configuration, data
+from tests.kvstore.raft.cluster import PayloadList
+from tests.kvstore.raft.fixtures import Answer, configuration, data
 from tests.simulation.checks.answers import Answers
 from tests.simulation.checks.checked_cluster import (
     breaks,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.raft.wire.messages import RequestVote
-from tests.raft_fixtures import Answer
+from tests.kvstore.raft.fixtures import Answer
 from tests.simulation.checks.checked_cluster import running, say, violates
 
 

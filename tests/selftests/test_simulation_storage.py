@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.state.storage import Storage, StorageFailed
 from tests.fakes.files import FaultyFiles, Stopped, keep_everything, keep_random
 from tests.simulation.cluster.storage import CHECKPOINT_PARTS, PARTS_MAX, FileStorage

@@ -21,7 +21,7 @@ from services.problems import Problem
 from services.store.commands import Answer, Prepare
 from services.web.tokens import Caller, Role
 from services.work import steps
-from tests.property.order_shelf import Shelf
+from tests.services.orders.order_shelf import Shelf
 from tests.services.transcript import Transcript, changed_fields
 
 ORDER_ID, PAY_BY_MS = 7, 60_000

@@ -10,7 +10,7 @@ import kvstore
 from services.apps.access_keys import give_access
 from services.apps.rights import COMMANDS, RIGHTS, key_of
 from services.private_files import ACCESS, ADMIN, access_key
-from tests.unit.test_access import ALL, SECRET, code_of, served
+from tests.kvstore.server.test_access import ALL, SECRET, code_of, served
 
 
 def test_no_program_can_use_what_it_does_not_need() -> None:

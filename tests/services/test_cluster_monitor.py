@@ -14,9 +14,9 @@ from services.pages.cluster import entries
 from services.pages.cluster import monitor as monitoring
 from services.pages.cluster.monitor import ClusterView, Monitor
 from tests.cluster.harness import ClusterProcesses
+from tests.kvstore.server.test_access import ALL, SECRET, served
 from tests.patience import PATIENCE_S, until
 from tests.services.programs import as_program
-from tests.unit.test_access import ALL, SECRET, served
 
 
 @pytest.fixture(autouse=True)

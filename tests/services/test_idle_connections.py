@@ -13,9 +13,9 @@ from services.web import connections
 from services.web.connections import BoundedRunner, outgoing
 from tests.cluster.harness import free_ports
 from tests.idle_connections import idle_connections
+from tests.kvstore.system.test_sockets import keeps_alive
 from tests.patience import PATIENCE_S
 from tests.services.processes import ServiceProcess
-from tests.unit.test_sockets import keeps_alive
 
 
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])

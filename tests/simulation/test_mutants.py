@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from kvstore.raft.guard import Guard
-from tests.raft_cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster
 from tests.simulation.faults.mutants import MUTANTS, Mutant, Outdated, Patches
 from tests.simulation.faults.mutants.rules import PAGE, Rule, keeper_of, read_rules
 

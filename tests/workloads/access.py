@@ -12,7 +12,7 @@ from random import Random
 
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.client.url import Credentials
-from kvstore.model import ANYBODY
+from kvstore.protocol.model import ANYBODY
 from tests.checkers.access import Change, Seen, Told, Use, check_access
 from tests.checkers.history import Entry, History
 from tests.workloads.base import insist, noted

@@ -15,11 +15,11 @@ from random import Random
 from typing import Any, cast
 
 from kvstore import Client, Delete, OutcomeUnknown, Put, Record, Refused, TxnResult, Unavailable
-from kvstore.backup import PagedHash
 from kvstore.client.backup import back_up
 from kvstore.client.transaction import key_after
-from kvstore.errors import KvError
-from kvstore.model import ExportPage, Operation
+from kvstore.protocol.backup import PagedHash
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import ExportPage, Operation
 from tests.checkers.backups import (
     Backup,
     Change,

@@ -4,7 +4,7 @@ A workload is a client program whose answers can be checked. It runs on any `kvs
 simulated cluster, of real processes, or of an embedded store. It takes all random numbers from the given
 `Random`, and reads no clock.
 
-Exceptions of `kvstore.errors` have these meanings in a history: `Refused` and `Unavailable` surely changed nothing, and
+Exceptions of `kvstore` have these meanings in a history: `Refused` and `Unavailable` surely changed nothing, and
 `OutcomeUnknown` may take effect later. Any other exception is a bug, and is passed on to the caller. A cancelled
 operation stays open, so its outcome is unknown as well.
 """

@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from kvstore import Client, Compare, Put, Range, RangeResult, TxnResult, Unavailable
 from kvstore.client.lock import Lock, lock_prefix
-from kvstore.model import LeaseResult, Operation, Result, SortBy
+from kvstore.protocol.model import LeaseResult, Operation, Result, SortBy
 from tests.checkers.history import History
 from tests.checkers.locks import Acquire, Die, End, Fenced, Held, Look, Release, Sight, Waiting, Write, check_lock
 from tests.checkers.verdict import Inconsistent

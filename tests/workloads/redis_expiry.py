@@ -10,7 +10,7 @@ import itertools
 from random import Random
 
 from kvstore import Client
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from kvstore.redis.database import REDIS_ROOT
 from tests.checkers.history import History
 from tests.checkers.redis_records import check_records, leftovers

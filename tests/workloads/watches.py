@@ -8,7 +8,7 @@ import re
 from random import Random
 
 from kvstore import Client, Delete, Put, Refused, Unavailable
-from kvstore.model import Operation
+from kvstore.protocol.model import Operation
 from tests.checkers.history import History
 from tests.checkers.verdict import Inconsistent
 from tests.checkers.watches import Change, Segment, check_watches

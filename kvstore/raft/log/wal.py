@@ -34,7 +34,7 @@ from typing import NamedTuple, cast
 
 from msgspec import Struct
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.record_format import (
     FORMAT_VERSION,

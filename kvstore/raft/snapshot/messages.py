@@ -22,7 +22,7 @@ import google_crc32c
 import msgspec
 from msgspec import Meta, Struct
 
-from kvstore.errors import Refused
+from kvstore.protocol.errors import Refused
 from kvstore.raft.fsm import Checkpoint
 
 CHUNK_BYTES = 256 * 1024

@@ -27,7 +27,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from kvstore.errors import InternalError, KvError, Refused, Unavailable
+from kvstore.protocol.errors import InternalError, KvError, Refused, Unavailable
 from kvstore.raft.fsm import Checkpoint, StateMachine
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.files import describe

@@ -20,12 +20,12 @@ from collections.abc import Callable
 from contextlib import closing
 from enum import Enum
 
-from kvstore.backoff import backoff_s
-from kvstore.errors import InternalError, KvError, Unavailable, error_for
+from kvstore.protocol.errors import InternalError, KvError, Unavailable, error_for
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.files import PIECE_BYTES
 from kvstore.raft.snapshot.messages import CHUNK_BYTES, Done, End, Offer, Want
 from kvstore.raft.wire.transport import Connection, Purpose, Transport
+from kvstore.system.backoff import backoff_s
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 

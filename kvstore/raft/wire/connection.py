@@ -32,8 +32,8 @@ from typing import Protocol, TypeVar, cast
 
 import msgspec
 
-from kvstore.codec import oversized
-from kvstore.errors import CODES, KvError, Refused, Unavailable, error_for
+from kvstore.protocol.codec import oversized
+from kvstore.protocol.errors import CODES, KvError, Refused, Unavailable, error_for
 from kvstore.raft.members import Admission
 
 PROTOCOL_VERSION = 1

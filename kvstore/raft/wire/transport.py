@@ -32,8 +32,8 @@ from typing import Protocol, cast
 
 from msgspec import Struct
 
-from kvstore.addresses import cannot_listen
-from kvstore.errors import KvError, StartupError, Unavailable, error_for
+from kvstore.protocol.addresses import cannot_listen
+from kvstore.protocol.errors import KvError, StartupError, Unavailable, error_for
 from kvstore.raft.wire.connection import (
     FRAME_BYTES_MAX,
     TICK_S,

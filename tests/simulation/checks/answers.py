@@ -10,8 +10,8 @@ revision that it made.
 
 from __future__ import annotations
 
-from kvstore import codec
-from kvstore.model import CloseSession, ErrorResult, KeepSession
+from kvstore.protocol import codec
+from kvstore.protocol.model import CloseSession, ErrorResult, KeepSession
 from tests.simulation.checks.ledger import Broken, shortened
 
 _ERROR_TAG = 127

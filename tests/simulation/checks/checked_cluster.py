@@ -13,7 +13,7 @@ import pytest
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
-from tests.raft_cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster
 from tests.simulation.checks.ledger import Broken
 from tests.simulation.checks.process import Watch
 from tests.simulation.checks.rules import RULES, Checks

@@ -17,7 +17,7 @@ import asyncio
 from random import Random
 from typing import TYPE_CHECKING
 
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.machine import Machine

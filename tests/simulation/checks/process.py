@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from greenlet import greenlet
 
-from kvstore.errors import KvError, OutcomeUnknown
-from kvstore.model import Checkpoint
+from kvstore.protocol.errors import KvError, OutcomeUnknown
+from kvstore.protocol.model import Checkpoint
 from kvstore.raft.engine import Engine
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.record_format import RESET_PAYLOAD

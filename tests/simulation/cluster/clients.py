@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from kvstore.client.client import Client
 from kvstore.client.connection import CONNECT_TIMEOUT_S, ConnectionEvents
 from kvstore.client.protocol import SILENCE_S, ClientProtocol
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import World

@@ -19,8 +19,8 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore.errors import StartupError
-from kvstore.model import Member
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import Member
 from kvstore.raft.birth import founding_id
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions

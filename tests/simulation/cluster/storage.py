@@ -30,7 +30,7 @@ from typing import Any
 import google_crc32c
 import msgspec
 
-from kvstore.errors import StartupError
+from kvstore.protocol.errors import StartupError
 from kvstore.state.storage import OpenStorage, StorageFailed
 from tests.fakes.files import FaultyFiles
 from tests.fakes.storage import InMemory, MemoryBatch, SortedMap

@@ -23,12 +23,12 @@ from random import Random
 from types import ModuleType
 from typing import Any, NoReturn
 
-from kvstore import model
 from kvstore.client import watch as client_watch
 from kvstore.client.client import Client
 from kvstore.client.url import Credentials
-from kvstore.errors import KvError
-from kvstore.model import Member
+from kvstore.protocol import model
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Member
 from kvstore.raft import engine, flush
 from kvstore.raft.log import opening
 from kvstore.raft.log import wal as write_ahead_log

@@ -15,13 +15,13 @@ from collections.abc import Callable, Collection
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from kvstore.errors import KvError
+from kvstore.protocol.errors import KvError
 from tests.simulation.faults.empty_disks import EmptyDisks
 from tests.simulation.faults.intruders import Intruders
 from tests.simulation.faults.rare import RARE_FAULTS, RareFaults
 
 if TYPE_CHECKING:
-    from kvstore.model import Member
+    from kvstore.protocol.model import Member
     from tests.simulation.cluster.machine import Machine
     from tests.simulation.cluster.world import World
 

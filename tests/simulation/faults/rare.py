@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec import Raw
 
-from kvstore import codec, versions
-from kvstore.errors import KvError
-from kvstore.model import Member, Range, RangeResult
+from kvstore.protocol import codec, versions
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Member, Range, RangeResult
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.wire import messages
 

@@ -3,11 +3,11 @@ to X5, X7, X8, X10, X11)."""
 
 from __future__ import annotations
 
-from kvstore import counter
 from kvstore.client.call import Call
 from kvstore.client.protocol import ClientProtocol
 from kvstore.client.session import WriteCall
 from kvstore.client.transaction import Transaction
+from kvstore.protocol import counter
 from kvstore.server.log_clock import LogClock
 from kvstore.state import txn
 from kvstore.state.machine import Machine

@@ -1,0 +1,31 @@
+"""The version of this program, and what to install if a package is missing.
+
+`pip install kvstore` brings the client and its commands. Nodes, embedded stores and the commands that work on their
+files need `kvstore[server]`.
+"""
+
+from __future__ import annotations
+
+from kvstore.protocol.errors import StartupError
+
+
+def version() -> str:
+    """Return the installed version, or "" if the program runs from its source without being installed."""
+    from importlib import metadata  # slow to import, and few need it
+
+    try:
+        return metadata.version("kvstore")
+    except metadata.PackageNotFoundError:
+        return ""
+
+
+def not_installed(missing: ModuleNotFoundError) -> StartupError | None:
+    """Return the error that says what to install. Return None if a module of kvstore itself is missing: that is a
+    bug."""
+    package = (missing.name or "").partition(".")[0]
+    if package in ("", "kvstore"):
+        return None
+    return StartupError(
+        f"this needs the package {package}, which is not installed; type: pip install 'kvstore[server]'",
+        code="not_installed",
+    )

@@ -1,0 +1,117 @@
+"""`kvstore access …` against a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore import Client, OutcomeUnknown
+from kvstore.cli.main import run
+from tests.kvstore.server.test_access import served
+from tests.patience import PATIENCE_S
+
+
+class Shell:
+    """Runs commands, each with the URL of the last key that was created by `use`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], address: str) -> None:
+        self._monkeypatch, self._capsys = monkeypatch, capsys
+        self._address = address
+        self.use(address)
+
+    def use(self, line: str) -> None:
+        """Take a URL as a command has printed it. The node does not know the port that the system has chosen."""
+        url = line.strip().removeprefix("KVSTORE_URL=").replace("127.0.0.1:0", self._address)
+        self._monkeypatch.setenv("KVSTORE_URL", url)
+
+    async def __call__(self, *arguments: str, code: int = 0) -> str:
+        """Return what the command prints. `code` is the exit code that it must have."""
+        found = await asyncio.to_thread(run, list(arguments))
+        out, err = self._capsys.readouterr()
+        assert found == code, err
+        return out if code == 0 else err
+
+
+async def test_from_the_first_key_to_the_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with served(tmp_path) as cluster:
+        shell = Shell(monkeypatch, capsys, cluster.address)
+        assert "every client may do everything" in await shell("access", "list")
+        assert "[admin_key_needed]" in await shell("access", "add", "shop", "--read", "a", code=1)
+        line = await shell("access", "add", "ops", "--admin")
+        assert line.startswith("KVSTORE_URL=kvstore://ops:")
+        assert "KVSTORE_URL" in await shell("get", "a", code=1), "the advice names the variable"
+
+        shell.use(line)
+        made = json.loads(
+            await shell("access", "add", "shop", "--read-write", "order/", "--read", "user/", "-o", "json")
+        )
+        table = await shell("access", "list")
+        assert table.splitlines()[2].split() == ["shop", "user/", "order/", "order/", "1"]
+        shell.use(made["url"])
+        await shell("put", "order/1", "one")
+        assert "may not write b'user/1'" in await shell("put", "user/1", "one", code=1)
+        assert (await shell("health")).startswith("healthy")
+
+        shell.use(line)
+        await shell("access", "rotate", "shop")
+        assert "[access_key_rotating]" in await shell("access", "rotate", "shop", code=1)
+        assert "the old one until" in await shell("access", "list")
+        await shell("access", "rotate", "shop", "--undo")
+        shell.use(made["url"])
+        await shell("get", "order/1")
+        shell.use(line)
+        await shell("access", "change", "shop", "--read", "order/")
+        await shell("access", "remove", "shop")
+        assert "[admin_key_needed]" in await shell("access", "remove", "ops", code=1)
+
+
+async def test_the_first_key_is_found_although_its_answer_was_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    add = Client.access_add
+
+    async def added(self: Client, name: str, **rights: Any) -> str:
+        await add(self, name, **rights)
+        raise OutcomeUnknown("the answer was lost")
+
+    async with served(tmp_path) as cluster:
+        shell = Shell(monkeypatch, capsys, cluster.address)
+        monkeypatch.setattr(Client, "access_add", added)
+        shell.use(await shell("access", "add", "ops", "--admin"))
+        assert "ops" in await shell("access", "list")
+
+
+async def test_a_lost_admin_key_is_replaced_by_the_owner_of_the_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with served(tmp_path) as cluster:
+        shell = Shell(monkeypatch, capsys, cluster.address)
+        await shell("access", "add", "ops", "--admin")
+        assert "not the data directory" in await shell("access", "rescue", "--data-dir", str(tmp_path), code=2)
+        line = await shell("access", "rescue", "--data-dir", str(tmp_path / "n1"))
+        shell.use(line)
+        async with asyncio.timeout(PATIENCE_S):
+            while await asyncio.to_thread(run, ["access", "remove", "ops"]):
+                await asyncio.sleep(0.1)
+        capsys.readouterr()
+        assert "rescue-" in await shell("access", "list")
+
+
+@pytest.mark.parametrize("content", ["ops", "ops:short", "a b:" + "s" * 32, ":" + "s" * 32])
+def test_a_malformed_file_with_the_first_key_is_refused_without_its_content(
+    content: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "key"
+    file.write_text(content)
+    file.chmod(0o600)
+    arguments = ["--name", "n1", "--data-dir", str(tmp_path / "d"), "--peers", "n1=127.0.0.1:1/127.0.0.1:2"]
+    assert run(["serve", *arguments, "--cluster-token", "t", "--admin-key", str(file)]) == 2
+    shown = capsys.readouterr().err
+    assert "NAME:SECRET" in shown
+    assert content not in shown.replace("NAME:SECRET", "")

@@ -1,0 +1,94 @@
+"""Deletions that are too large for one request: the store's refusal, and `kvstore del --pieces`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvstore import Client, Refused
+from kvstore.cli import data
+from kvstore.cli.main import run
+from kvstore.cli.options import Connection
+from kvstore.protocol import model
+from kvstore.protocol.errors import OutcomeUnknown
+from kvstore.protocol.model import Delete, DeleteResult, Put
+from tests.stores import embedded_store
+
+ALL = (b"", b"")
+
+
+async def fill(store: Client, count: int, size_bytes: int) -> None:
+    for number in range(count):
+        await store.put(b"%03d" % number, bytes(size_bytes))
+
+
+async def test_a_deletion_too_large_for_one_request_works_in_pieces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with embedded_store(tmp_path) as store:
+        await fill(store, 30, 1000)
+        monkeypatch.setattr(model, "REPLACED_MAX", 29)
+        for delete in (store.delete(*ALL), store.delete_prefix(b""), store.txn(success=[Delete(*ALL)])):
+            with pytest.raises(Refused, match="smaller ranges") as caught:
+                await delete
+            assert caught.value.code == "range_too_large"
+        assert (await store.range(*ALL, count_only=True)).count == 30
+        monkeypatch.setattr(model, "RESULT_BYTES_MAX", 10_000)
+        deleted = await data.delete_pieces(store, b"001", b"")
+        assert deleted == DeleteResult(store.revision, 29)
+        assert deleted.revision == 30 + 4
+        assert [record.key for record in (await store.range(*ALL)).records] == [b"000"]
+        assert await data.delete_pieces(store, b"000", None) == DeleteResult(35, 1)
+        assert await data.delete_pieces(store, *ALL) == DeleteResult(35, 0)
+
+
+async def test_a_large_page_of_large_records_may_be_deleted(tmp_path: Path) -> None:
+    """Uses the real limits."""
+    async with embedded_store(tmp_path) as store:
+        await fill(store, 40, model.VALUE_BYTES_MAX)
+        with pytest.raises(Refused, match="smaller ranges"):
+            await store.delete(*ALL)
+        # The same amount as many writes of single keys is also refused.
+        with pytest.raises(Refused, match="smaller ranges"):
+            await store.txn(success=[Put(b"%03d" % number, b"") for number in range(40)])
+        assert (await data.delete_pieces(store, *ALL)).deleted == 40
+
+
+def test_the_error_of_the_command_suggests_pieces(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    asked: list[str] = []
+
+    def call(_connection: Connection, use: object) -> DeleteResult:
+        asked.append("pieces" if len(asked) else "whole")
+        if asked == ["whole"]:
+            raise Refused("too much; delete smaller ranges, one after the other", code="range_too_large")
+        return DeleteResult(9, 3)
+
+    monkeypatch.setattr(Connection, "call", call)
+    assert run(["del", "--prefix", "a/"]) == 1
+    assert (
+        "[range_too_large]: too much; delete smaller ranges, one after the other. To delete page by page, add --pieces"
+        in capsys.readouterr().err
+    )
+    assert run(["del", "--prefix", "a/", "--pieces"]) == 0
+    assert capsys.readouterr().out == "deleted 3, revision 9\n"
+
+
+async def test_a_failure_after_the_first_piece_does_not_say_that_nothing_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with embedded_store(tmp_path) as store:
+        await fill(store, 30, 1000)
+        monkeypatch.setattr(model, "RESULT_BYTES_MAX", 10_000)
+        delete = store.delete
+
+        async def delete_and_close(start: bytes, end: bytes) -> DeleteResult:
+            deleted = await delete(start, end)
+            await store.close()
+            return deleted
+
+        monkeypatch.setattr(store, "delete", delete_and_close)
+        with pytest.raises(OutcomeUnknown, match=r"at least \d+ records are deleted"):
+            await data.delete_pieces(store, *ALL)

@@ -1,0 +1,58 @@
+"""An encrypted backup can only be restored with its private key, and says what is wrong."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli.main import run
+from kvstore.client import backup as client_backup
+from tests.kvstore.cli.test_backup import one_made
+
+pyrage = pytest.importorskip("pyrage")  # a client alone works without it
+
+
+def key(path: Path) -> str:
+    """Write a new private key as `age-keygen` does, and return the public one."""
+    made = pyrage.x25519.Identity.generate()
+    path.write_text(f"# created: today\n{made}\n")
+    path.chmod(0o600)
+    return str(made.to_public())
+
+
+def test_only_the_private_key_opens_an_encrypted_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(client_backup, "back_up", one_made)
+    monkeypatch.chdir(tmp_path)
+    mine, spare = key(tmp_path / "mine"), key(tmp_path / "spare")
+    key(tmp_path / "other")
+    assert run(["backup", "clear"]) == 0
+    assert run(["backup", "file", "--recipient", mine, "--recipient", spare]) == 0
+    assert Path("file").read_bytes().startswith(b"age-encryption.org/v1")
+    assert Path("clear").read_bytes()[:40] not in Path("file").read_bytes()
+    for identity, code, message in (
+        ([], 2, "the backup is encrypted: say with --identity"),
+        (["--identity", "other"], 5, "cannot be decrypted with the key in"),
+        (["--identity", "clear"], 5, "has no private key"),
+    ):
+        capsys.readouterr()
+        assert run(["restore", "file", "--data-dir", "data", *identity]) == code
+        assert message in capsys.readouterr().err
+    for name in ("mine", "spare"):
+        assert run(["restore", "file", "--data-dir", name + ".data", "--identity", name]) == 0
+    assert run(["restore", "clear", "--data-dir", "clear.data", "--identity", "mine"]) == 0
+
+    damaged = bytearray(Path("file").read_bytes())
+    damaged[-1] ^= 1
+    Path("file").write_bytes(damaged)
+    capsys.readouterr()
+    assert run(["restore", "file", "--data-dir", "data", "--identity", "mine"]) != 0
+    assert "backup_damaged" in capsys.readouterr().err
+
+
+def test_a_wrong_recipient_leaves_no_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["backup", str(tmp_path / "file"), "--recipient", "ada@example.com"]) == 5
+    assert "is not a public key of age" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []

@@ -1,0 +1,224 @@
+"""`kvstore redis import` copies everything that a real Redis server has."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import redis
+
+from kvstore.cli.main import run
+from kvstore.cli.redis_pages import Command
+from kvstore.cli.redis_transfer import Server, Transfer
+from tests.fakes.gateway import OwnGateway
+from tests.kvstore.redis.real import needs_redis, redis_server
+from tests.stores import embedded_store
+
+pytestmark = needs_redis
+
+MANY = 1_200  # members, which take several pages
+SHOWN: dict[bytes, list[Any]] = {
+    b"string": ["GET"],
+    b"hash": ["HGETALL"],
+    b"list": ["LRANGE", 0, -1],
+    b"set": ["SMEMBERS"],
+    b"zset": ["ZRANGE", 0, -1, "WITHSCORES"],
+}
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Iterator[str]:
+    """The URL of a Redis server."""
+    with redis_server(tmp_path):
+        yield f"unix://{tmp_path}/redis.sock"
+
+
+@pytest.fixture
+async def target(tmp_path: Path) -> AsyncIterator[str]:
+    """The URL of a gateway."""
+    async with embedded_store(tmp_path / "data") as kv:
+        gateway = OwnGateway(kv, Random(1))
+        await gateway.start("127.0.0.1:0")
+        yield f"redis://{gateway.address}"
+        await gateway.stop()
+
+
+def fill(server: Server) -> None:
+    """Write keys of all types, small and large, with and without a time to live."""
+    numbers = range(MANY)
+    commands: list[Command] = [
+        ("SET", "string", b"\xff\0"),
+        ("SET", "passing", "x", "PX", 1_000_000),
+        ("HSET", "hash", "a", 1, "", ""),
+        ("HSET", "long hash", *[part for number in numbers for part in (f"field {number}", number)]),
+        ("HSET", "wide hash", "a", "a" * 200_000, "b", "b" * 200_000),
+        ("RPUSH", "list", "b", "a", "b"),
+        ("RPUSH", "long list", *numbers),
+        ("PEXPIRE", "long list", 1_000_000),
+        ("SADD", "set", "b", "a"),
+        ("SADD", "long set", *numbers),
+        ("ZADD", "zset", "0.1", "a", "-inf", "b", "1e300", "c"),
+        ("ZADD", "long zset", *[part for number in numbers for part in (str(number / 7), number)]),
+        *[("XADD", "stream", f"{number}-{number}", "a", number, "a", "again") for number in range(1, MANY)],
+        ("XDEL", "stream", "3-3"),
+        ("XGROUP", "CREATE", "stream", "all", 0),
+        ("XGROUP", "CREATE", "stream", "none", "$"),
+        ("XGROUP", "CREATECONSUMER", "stream", "all", "idle"),
+        ("XREADGROUP", "GROUP", "all", "ada", "COUNT", 700, "STREAMS", "stream", ">"),
+        ("XACK", "stream", "all", "1-1"),
+        ("XGROUP", "CREATE", "empty stream", "group", 0, "MKSTREAM"),
+        *[("SET", f"user:{number}", number) for number in range(300)],  # more than a page
+    ]
+    errors = [reply for reply in server.ask(*commands) if isinstance(reply, Exception)]
+    assert errors == []
+
+
+def content(server: Server) -> dict[bytes, Any]:
+    """Return all keys, with everything that a copy must have as well."""
+    found = {}
+    for name in server.one(("KEYS", "*")):
+        kind, ttl_ms = server.ask(("TYPE", name), ("PTTL", name))
+        if kind == b"stream":
+            value: Any = stream_content(server, name)
+        else:
+            command, *rest = SHOWN[kind]
+            value = server.one((command, name, *rest))
+            if kind == b"hash":
+                value = dict(zip(value[::2], value[1::2], strict=True))
+            elif kind == b"set":
+                value = set(value)
+        found[name] = (kind, value, ttl_ms > 0)
+    return found
+
+
+def stream_content(server: Server, name: bytes) -> list[Any]:
+    about = server.one(("XINFO", "STREAM", name))
+    found = [server.one(("XRANGE", name, "-", "+"))]
+    for field in (b"last-generated-id", b"max-deleted-entry-id", b"entries-added"):
+        found.append(about[about.index(field) + 1])
+    for group in server.one(("XINFO", "GROUPS", name)):
+        consumers = server.one(("XINFO", "CONSUMERS", name, group[1]))
+        pending = server.one(("XPENDING", name, group[1], "-", "+", 10 * MANY))
+        without_idle_times = [(entry_id, consumer, count) for entry_id, consumer, _, count in pending]
+        found.append((group, [consumer[:4] for consumer in consumers], without_idle_times))
+    return found
+
+
+async def command(*words: str) -> int:
+    """Run `kvstore redis import`, and return its exit code."""
+    return await asyncio.to_thread(run, ["redis", "import", *words])
+
+
+async def test_everything_arrives_and_can_go_back(source: str, target: str, tmp_path: Path) -> None:
+    server, gateway = Server(source), Server(target)
+    await asyncio.to_thread(fill, server)
+    await asyncio.to_thread(Server(source, 3).one, ("SET", "another", "database"))
+    assert await command(source, "--to", target) == 0
+    before = await asyncio.to_thread(content, server)
+    assert await asyncio.to_thread(content, gateway) == before
+    assert await asyncio.to_thread(Server(target, 3).one, ("GET", "another")) == b"database"
+    await asyncio.to_thread(server.one, ("FLUSHALL",))
+    assert await command(f"{target}/0", "--to", source) == 0
+    assert await asyncio.to_thread(content, server) == before
+
+
+async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+    server, gateway = Server(source), Server(target)
+    await asyncio.to_thread(server.ask, ("SET", "a", 1), ("RPUSH", "b", 1), ("SET", "c", 1), ("SET", "d", "x" * 2**21))
+    await asyncio.to_thread(gateway.ask, ("SET", "a", 2), ("RPUSH", "b", 2))
+    assert await command(source, "--to", target, "--output", "json") == 1
+    assert json.loads(capsys.readouterr().out) == {
+        "copied": {"string": 1},
+        "kept": {"string": 1, "list": 1},
+        "failed": [
+            {
+                "database": 0,
+                "key": "d",
+                "key_encoding": "utf8",
+                "type": "string",
+                "reason": "its value has more than 1,048,512 bytes",
+            }
+        ],
+    }
+    shown = ("GET", "a"), ("LRANGE", "b", 0, -1)
+    assert await asyncio.to_thread(gateway.ask, *shown) == [b"2", [b"2"]]
+    assert await command(source, "--to", target, "--match", "[ab]", "--replace") == 0
+    assert await asyncio.to_thread(gateway.ask, *shown) == [b"1", [b"1"]]
+
+
+class Failing(Server):
+    """Loses its connection at one of the calls. Some of its commands may have run before."""
+
+    calls_left = 0
+    runs_before = 0
+
+    def ask(self, *commands: Command) -> list[Any]:
+        self.calls_left -= 1
+        if self.calls_left == 0:
+            super().ask(*commands[: self.runs_before])
+            raise redis.ConnectionError
+        return super().ask(*commands)
+
+
+async def test_a_lost_connection_loses_nothing(source: str, target: str) -> None:
+    server, gateway = Server(source), Failing(target)
+    small = [
+        ("SET", "a", 1, "PX", 10**6),
+        ("RPUSH", "b", *range(3)),
+        ("PEXPIRE", "b", 10**6),
+        ("XADD", "c", "1-1", "a", 1),
+    ]
+    await asyncio.to_thread(server.ask, *small, ("RPUSH", "d", *range(MANY // 2)))
+    before = await asyncio.to_thread(content, server)
+    for runs_before in (2, 1000):
+        for call in range(1, 100):
+            await asyncio.to_thread(gateway.one, ("FLUSHDB",))
+            gateway.calls_left, gateway.runs_before = call, runs_before
+            transfer = Transfer(server, gateway, 0, replaces=False)
+            await asyncio.to_thread(list, transfer.run("*"))
+            is_over = gateway.calls_left > 0
+            gateway.calls_left = 0
+            assert await asyncio.to_thread(content, gateway) == before, f"call {call}, after {runs_before} commands"
+            assert (transfer.copied.total(), transfer.kept.total(), transfer.failures) == (4, 0, {})
+            if is_over:
+                break
+
+
+async def test_a_wrong_address_is_an_error(source: str, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await command(source, "--to", "127.0.0.1:1") == 3
+    assert await command(target, "--to", target) == 2
+    assert await command("http://127.0.0.1", "--to", target) == 2
+    assert await asyncio.to_thread(run, ["redis", "--listen", "127.0.0.1:0", "import", source]) == 2
+    url = target.replace("redis://", "redis://:a-password@")
+    monkeypatch.setattr("sys.argv", ["kvstore", "redis", "import", url])
+    assert await command(url, "--to", target) == 2
+
+
+async def test_a_missing_password_is_explained(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+    await asyncio.to_thread(Server(source).one, ("CONFIG", "SET", "requirepass", "a-password"))
+    assert await command(source, "--to", target) == 1
+    assert "into REDIS_URL" in capsys.readouterr().err
+
+
+async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
+    for number, options, expected in ((1, (), 1), (2, (), 1), (3, ("--replace",), 3)):
+        code = f"#!lua name=lib\nredis.register_function('f', function() return {number} end)"
+        await asyncio.to_thread(Server(source).one, ("FUNCTION", "LOAD", "REPLACE", code))
+        assert await command(source, "--to", target, *options) == 0
+        assert await asyncio.to_thread(Server(target).one, ("FCALL", "f", 0)) == expected
+
+
+@pytest.mark.parametrize("url", ["redis://[::1", "redis://127.0.0.1:1/²", "redis://127.0.0.1:1/db1"])
+async def test_a_malformed_url_is_wrong_usage(url: str) -> None:
+    assert await command(url, "--to", "127.0.0.1:1") == 2
+
+
+async def test_a_database_that_is_named_by_a_parameter_is_copied_once(source: str, target: str) -> None:
+    await asyncio.to_thread(Server(source, 3).one, ("SET", "a", "1"))
+    assert await command(f"{source}?db=3", "--to", target) == 0
+    assert [await asyncio.to_thread(Server(target, number).one, ("DBSIZE",)) for number in (0, 3)] == [0, 1]

@@ -1,0 +1,284 @@
+"""One client on many event loops, in several threads, and in forked processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import uvloop
+
+import kvstore
+from kvstore import Client, SyncClient, Unavailable
+from kvstore.protocol import codec
+from kvstore.system import env
+from tests.fakes.server import FakeCluster, FakeStore
+from tests.patience import PATIENCE_S, block_until
+
+
+@pytest.fixture
+def cluster() -> Iterator[FakeCluster]:
+    """Runs on a loop in its own thread, like another process."""
+    loop, cluster = asyncio.new_event_loop(), FakeCluster(1)
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    asyncio.run_coroutine_threadsafe(cluster.__aenter__(), loop).result(PATIENCE_S)
+    yield cluster
+    asyncio.run_coroutine_threadsafe(cluster.__aexit__(), loop).result(PATIENCE_S)
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_client_in_a_module_works_on_a_loop_for_each_request(
+    cluster: FakeCluster, run: Callable[[Awaitable[object]], object]
+) -> None:
+    kv = kvstore.connect(cluster.endpoints)
+    for number in range(1, 4):
+        assert run(kv.put(b"a", b"%d" % number)) == kvstore.PutResult(number, None)
+        assert kv.revision == number, "a local read in the next request sees the write of this one"
+        run(kv.get(b"a", level="local"))
+        assert not cluster.fake.sessions, "the end of a loop closes its connections"
+    block_until(lambda: not cluster.nodes[0].connections)
+    run(kv.close())
+    with pytest.raises(Unavailable) as caught:
+        run(kv.get(b"a"))
+    assert caught.value.code == "closed"
+
+
+def test_threads_with_loops_of_their_own_share_a_client(cluster: FakeCluster) -> None:
+    kv = kvstore.connect(cluster.endpoints)
+    at_once = threading.Barrier(4)
+
+    async def add() -> None:
+        await kv.add(b"n", 1)
+        at_once.wait(PATIENCE_S)  # every loop runs and has its connection
+        for _ in range(50):
+            await kv.add(b"n", 1)
+
+    with ThreadPoolExecutor(4) as pool:
+        for done in [pool.submit(asyncio.run, add()) for _ in range(4)]:
+            done.result(PATIENCE_S)
+    assert cluster.fake.records[b"n"].value == b"204"
+    assert max(cluster.fake.applied.values()) == 1
+
+
+async def until_lost(kv: Client) -> None:
+    """Wait until the client has noticed that its connections have ended."""
+    while kv._wired().pool.leader_ready:
+        await asyncio.sleep(0.001)
+
+
+def test_each_loop_begins_a_new_session_when_the_cluster_was_replaced(cluster: FakeCluster) -> None:
+    kv = kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S)
+    [node] = cluster.nodes
+    with asyncio.Runner() as one, asyncio.Runner() as other:
+        for runner in (one, other):
+            runner.run(kv.put(b"a", b""))
+        loop = node.loop
+        asyncio.run_coroutine_threadsafe(node.stop(), loop).result(PATIENCE_S)
+        cluster.cluster_id, cluster.store = "restored", FakeStore()
+        node.frames.clear()
+        asyncio.run_coroutine_threadsafe(node.start(), loop).result(PATIENCE_S)
+        for runner in (one, other):
+            runner.run(until_lost(kv))
+            runner.run(kv.put(b"a", b""))
+        writes = [frame for frame in node.frames if isinstance(frame, codec.Write)]
+        assert sum(not write.session for write in writes) == 2
+        assert len(node.writes) == 2, "the session of the previous cluster was not used"
+        runner.run(kv.close())
+
+
+def test_closing_a_client_closes_its_connections_on_other_loops(cluster: FakeCluster) -> None:
+    kv = kvstore.connect(cluster.endpoints)
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    asyncio.run_coroutine_threadsafe(kv.put(b"a", b""), loop).result(PATIENCE_S)
+
+    async def use_and_close() -> None:
+        await kv.put(b"a", b"")
+        await kv.close()
+
+    asyncio.run(use_and_close())
+    with pytest.raises(Unavailable) as caught:
+        asyncio.run_coroutine_threadsafe(kv.put(b"a", b""), loop).result(PATIENCE_S)
+    assert caught.value.code == "closed"
+    assert not cluster.fake.sessions
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+async def test_an_embedded_store_is_used_on_its_own_loop_only(tmp_path: Path) -> None:
+    async with kvstore.open_embedded(tmp_path) as kv:
+        with ThreadPoolExecutor(1) as pool:
+            writing = pool.submit(asyncio.run, kv.put(b"a", b""))
+            while not writing.done():
+                await asyncio.sleep(0.001)
+        with pytest.raises(RuntimeError, match="open_embedded_sync"):
+            writing.result()
+        assert await kv.get(b"a") is None, "nothing was sent"
+
+
+def test_an_embedded_store_is_closed_with_its_loop_and_can_be_opened_again(tmp_path: Path) -> None:
+    kv = kvstore.open_embedded(tmp_path)
+
+    async def add() -> int:
+        await kv.start()
+        return (await kv.add(b"n", 1)).value
+
+    assert [asyncio.run(add()) for _ in range(3)] == [1, 2, 3]
+    with kvstore.open_embedded(tmp_path) as other:
+        assert other.add(b"n", 1).value == 4
+
+
+def test_a_client_in_a_module_is_opened_again_by_the_next_test(cluster: FakeCluster, tmp_path: Path) -> None:
+    """FastAPI's `lifespan` opens and closes the client, and each `with TestClient(app)` runs the lifespan once."""
+
+    async def lifespan(kv: kvstore.Client) -> None:
+        async with kv:
+            await kv.put(b"a", b"")
+
+    for kv in (kvstore.connect(cluster.endpoints), kvstore.open_embedded(tmp_path / "a")):
+        for _ in range(2):
+            asyncio.run(lifespan(kv))
+            with pytest.raises(Unavailable, match="`async with` or `with`"):
+                asyncio.run(kv.put(b"a", b""))
+        with kv as blocking:
+            blocking.put(b"a", b"")
+    for sync in (kvstore.connect_sync(cluster.endpoints), kvstore.open_embedded_sync(tmp_path / "b")):
+        for _ in range(2):
+            with sync:
+                sync.put(b"a", b"")
+            with pytest.raises(Unavailable, match="`async with` or `with`"):
+                sync.put(b"a", b"")
+
+
+async def test_a_store_that_is_being_closed_cannot_be_opened_yet(tmp_path: Path) -> None:
+    kv = kvstore.open_embedded(tmp_path)
+    async with kv:
+        await kv.put(b"a", b"b")
+        closing = asyncio.create_task(kv.close())
+        await asyncio.sleep(0)
+        with pytest.raises(Unavailable, match="being closed"):
+            await kv.start()
+        await closing
+    async with kv:
+        assert await kv.get(b"a") is not None
+
+
+# --- processes --------------------------------------------------------------------------------------------------------
+
+
+def in_a_child(work: Callable[[], object]) -> None:
+    """Do `work` in a fork of this process. It must succeed, and in time."""
+    child = os.fork()
+    if child == 0:
+        code = 1
+        with contextlib.suppress(BaseException):
+            timer = threading.Timer(PATIENCE_S, os._exit, (2,))
+            timer.daemon = True
+            timer.start()
+            work()
+            code = 0
+        os._exit(code)
+    _, status = os.waitpid(child, 0)
+    assert os.waitstatus_to_exitcode(status) == 0, "1: it failed; 2: it did not end"
+
+
+def test_a_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
+    async def use(kv: Client) -> None:
+        await kv.add(b"n", 1)
+
+    with SyncClient(lambda: kvstore.connect(cluster.endpoints)) as blocking:
+        kv = kvstore.connect(cluster.endpoints)
+        with asyncio.Runner() as runner:
+            for _ in range(3):
+                runner.run(use(kv))
+                blocking.add(b"n", 1)
+                in_a_child(lambda: blocking.add(b"n", 1))
+                in_a_child(lambda: asyncio.run(use(kv)))
+            runner.run(use(kv))
+            blocking.add(b"n", 1)
+    assert cluster.fake.records[b"n"].value == b"14"
+    assert max(cluster.fake.applied.values()) == 1
+    opened = [write for write in cluster.nodes[0].frames if isinstance(write, codec.Write) and not write.session]
+    assert len(opened) == 8, "one for each client, and one for each forked process"
+
+
+def test_a_child_that_is_forked_while_another_thread_makes_the_first_call(cluster: FakeCluster) -> None:
+    started, may_go_on = threading.Event(), threading.Event()
+
+    def make_client() -> Client:
+        started.set()
+        assert may_go_on.wait(PATIENCE_S)
+        return kvstore.connect(cluster.endpoints)
+
+    kv = SyncClient(make_client)
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(kv.put, b"a", b"1")
+        assert started.wait(PATIENCE_S)
+
+        def work() -> None:
+            may_go_on.set()
+            kv.put(b"b", b"2")
+
+        in_a_child(work)
+        may_go_on.set()
+        first.result(PATIENCE_S)
+    kv.close()
+    assert set(cluster.fake.records) == {b"a", b"b"}
+
+
+def test_a_child_leaves_an_embedded_store_to_its_parent(tmp_path: Path) -> None:
+    def use() -> None:
+        with pytest.raises(kvstore.StartupError, match="forked from one that had opened"):
+            kv.get(b"a")
+        with pytest.raises(kvstore.StartupError, match="forked from one that had opened"):
+            kvstore.open_embedded_sync(tmp_path / "other").get(b"a")
+
+    with kvstore.open_embedded(tmp_path / "data") as kv:
+        kv.put(b"a", b"1")
+        in_a_child(use)
+        kv.put(b"a", b"2")
+    with kvstore.open_embedded(tmp_path / "data") as kv:
+        record = kv.get(b"a")
+        assert record is not None
+        assert record.value == b"2"
+
+
+def test_a_store_can_be_opened_again_while_a_child_lives_on(tmp_path: Path) -> None:
+    """The child has a copy of the lock, and would hold it for its whole life."""
+    kv = kvstore.open_embedded_sync(tmp_path)
+    kv.put(b"a", b"")
+    ours, theirs = os.pipe()
+    child = os.fork()
+    if child == 0:
+        os.close(theirs)
+        os.read(ours, 1)  # until the parent closes its end, or dies
+        os._exit(0)
+    kv.close()
+    with kvstore.open_embedded(tmp_path) as kv:
+        assert kv.get(b"a") is not None
+    os.close(theirs)
+    os.close(ours)
+    os.waitpid(child, 0)
+
+
+def test_a_store_can_be_opened_again_before_a_new_child_runs(tmp_path: Path) -> None:
+    """A child closes its copy of the lock, but on a busy machine its parent may open the store before that."""
+    kv = kvstore.open_embedded_sync(tmp_path)
+    kv.put(b"a", b"")
+    copies = [os.dup(lock) for lock in env._locks]
+    kv.close()
+    with kvstore.open_embedded(tmp_path) as kv:
+        assert kv.get(b"a") is not None
+    for copy in copies:
+        os.close(copy)

@@ -1,0 +1,66 @@
+"""An access key for some Redis keys cannot reach the others, whatever it sends."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.protocol.model import ANYBODY, Add, Put, RunCommands, SetAccess
+from kvstore.redis import answers
+from kvstore.state.access import NODE
+from tests.kvstore.redis.test_state import ROOT, Node, block, revision_of
+from tests.kvstore.state.model import Call
+
+DENIED = answers.REFUSED + b"NOPERM"
+
+
+@pytest.fixture
+def node() -> Node:
+    """Return a node whose clients own database 1 and the key `own`, and may read the key `lock`."""
+    node, own = Node(), (b"redis/1/", b"redis/0/own")
+    node.run(block("SET own 1", "SET lock 1 EX 100", "HSET other field " + "secret" * 500))
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(*own, b"redis/0/lock"), write=own), actor=NODE))
+    return node
+
+
+def test_a_select_that_fails_does_not_bring_the_rights_of_its_database(node: Node) -> None:
+    assert node.look(block("SELECT 01", "HGETALL other"))[0].startswith(DENIED)
+    assert node.run(block("select 01", "DEL other"))[0].startswith(DENIED)
+    assert node.run(block("SELECT 1", "DEL other")) == [b"+OK\r\n:0\r\n"]
+    assert node.do(RunCommands(ROOT, (block("SELECT 01", "DEL other"),)), version=5).answers[0].endswith(b":1\r\n")
+
+
+def test_a_small_key_does_not_show_the_members_of_all_large_ones(node: Node) -> None:
+    asked = block(f"_MEMBERS own {revision_of(node, b'own')}   0 10")
+    assert node.look(asked) == node.run(asked) == [b"_\r\n"]
+
+
+def test_a_reader_cannot_expire_a_key_with_a_time_of_its_own(node: Node) -> None:
+    node.run(block("GET lock", at_ms=2 * node.now_ms))
+    assert node.look(block("EXISTS lock")) == [b":1\r\n"]
+
+
+def test_a_native_counter_cannot_take_the_place_of_a_key(node: Node) -> None:
+    """Such a record would make SCAN and the chores fail for all clients."""
+    assert node.do(Add(b"redis/1/a", 1)).code == "access_denied"
+
+
+def test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice() -> None:
+    node, own = Node(), (b"tenant/7/", b"cart/")
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    commands = block("SELECT 7", "SADD a " + "b" * 3000, "EXPIRE a 9")
+    for root in (b"tenant/", b"cart/"):
+        assert node.do(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
+    assert node.keys() == []
+    node.do(RunCommands(b"tenant/", (commands,)), version=6)
+    written = node.keys()
+    assert [key[:10] for key in written] == [b"tenant/*ex", b"tenant/*me", b"tenant/7/a"]
+
+
+def test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another(node: Node) -> None:
+    node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
+    forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")  # a client can guess it: it names a revision
+    assert node.do(forged).code == "access_denied"
+    node.do(forged, version=6)
+    assert b"secret" in node.look(block("HGETALL own"))[0]

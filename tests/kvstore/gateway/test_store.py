@@ -1,0 +1,236 @@
+"""How the gateway waits for the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+from kvstore.client.client import Client
+from kvstore.gateway.store import NO_REVISION, UNDER_WAY_MAX, Store
+from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.model import Block, CommandsResult, RunCommands
+from tests.fakes.gateway import OwnGateway
+from tests.patience import until
+from tests.stores import embedded_store
+
+
+class SilentClient:
+    """Answers when the test says so."""
+
+    def __init__(self) -> None:
+        self.sent: list[tuple[RunCommands, float, asyncio.Future[CommandsResult]]] = []
+        self.version = 5
+
+    def run_commands(self, request: RunCommands, *, writes: bool, timeout: float) -> asyncio.Future[CommandsResult]:
+        future: asyncio.Future[CommandsResult] = asyncio.get_running_loop().create_future()
+        self.sent.append((request, timeout, future))
+        return future
+
+    async def status(self, *, timeout: float) -> SimpleNamespace:
+        return SimpleNamespace(cluster_version=self.version)
+
+
+def block(name: bytes) -> Block:
+    return Block(0, 3, ((b"INCR", name),))
+
+
+async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> None:
+    client = SilentClient()
+    store = Store(cast(Client, cast(Any, client)), b"", Random(1))
+    now = asyncio.get_running_loop().time()
+
+    async def ask(name: bytes, seconds: float) -> asyncio.Task[tuple[bytes, int]]:
+        task = asyncio.create_task(store.ask(block(name), writes=True, until=now + seconds))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        return task
+
+    first, *_ = [await ask(b"%d" % number, 60) for number in range(UNDER_WAY_MAX)]
+    late, in_time = await ask(b"late", 0.1), await ask(b"in time", 30)
+    assert len(client.sent) == UNDER_WAY_MAX
+    client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
+    assert await first == (b":1\r\n", 1)
+    answer, revision = await late
+    assert answer.startswith(b"-LOADING ")
+    assert revision == NO_REVISION
+    request, timeout_s, future = client.sent[-1]
+    assert request.blocks == (block(b"in time"),)
+    assert timeout_s <= 30
+    future.set_result(CommandsResult(2, (b":2\r\n",)))
+    assert await in_time == (b":2\r\n", 2)
+
+
+async def test_a_pipeline_is_not_sent_again_after_a_part_has_run() -> None:
+    """redis-py does that after `LOADING`."""
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    pipeline = [(b"INCR", b"n")] * 300  # more than a block may have
+
+    async def run_next(replies: bytes) -> None:
+        """Answer the next request, or refuse it if there are no replies."""
+        while not client.sent:
+            await asyncio.sleep(0)
+        request, _, future = client.sent.pop()
+        if replies:
+            future.set_result(CommandsResult(1, (replies * len(request.blocks[0].commands),)))
+        else:
+            future.set_exception(Unavailable("no leader"))
+
+    with gateway.connected() as redis:
+        running = asyncio.create_task(redis.run(*pipeline))
+        await run_next(b"")
+        await until(lambda: running.done() or client.sent)
+        assert not client.sent, "the client sends the rest again, so it would run twice"
+        assert all(str(reply).startswith("LOADING ") for reply in await running)
+        running = asyncio.create_task(redis.run(*pipeline))
+        await run_next(b":1\r\n")
+        await run_next(b"")
+        assert str((await running)[-1]).startswith("ERR not run")
+
+
+async def test_nothing_runs_that_was_sent_together_with_a_command_that_got_loading() -> None:
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    pipeline = "INCR a | PUBLISH c m | BLPOP l 0 | EVAL return 0 | MULTI | INCR b | EXEC"
+    with gateway.connected() as redis:
+        running = asyncio.create_task(redis.run(*[tuple(one.encode().split()) for one in pipeline.split("|")]))
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_exception(Unavailable("no leader"))
+        await until(lambda: running.done() or client.sent)
+        assert not client.sent
+        replies = await running
+        assert all(str(reply).startswith("LOADING ") for reply in (*replies[:4], replies[-1]))
+
+
+async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_has_run() -> None:
+    class WithoutRanges(SilentClient):
+        async def range(self, **options: object) -> None:
+            raise Unavailable("no leader")
+
+    client = WithoutRanges()
+    with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
+        running = asyncio.create_task(redis.run((b"INCR", b"n"), (b"DBSIZE",)))
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
+        assert str((await running)[-1]).startswith("ERR not run")
+
+
+async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_again() -> None:
+    client = SilentClient()
+    with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as gone:
+        running = asyncio.create_task(gone.run((b"INCR", b"n"), (b"BLPOP", b"jobs", b"0")))
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
+        await until(lambda: client.sent)
+    running.cancel()
+    client.sent.pop()[2].set_result(CommandsResult(2, (b"*2\r\n$4\r\njobs\r\n$1\r\nj\r\n",)))
+    await until(lambda: client.sent)
+    client.sent.pop()[2].set_exception(Unavailable("no leader"))
+    await until(lambda: client.sent)
+    assert list(client.sent[0][0].blocks[0].commands[0]) == [b"LPUSH", b"jobs", b"j"]
+
+
+async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_it(tmp_path: Path) -> None:
+    """Libraries do not wait for the reply to SUBSCRIBE. While the leader changes, a read may be slower than a write."""
+    async with embedded_store(tmp_path / "store") as store:
+        gateway, read, may_read = OwnGateway(store, Random(1)), store.range, asyncio.Event()
+
+        async def slow_read(key: bytes) -> object:
+            await may_read.wait()
+            return await read(key)
+
+        with gateway.connected() as other, gateway.connected() as subscriber, gateway.connected() as publisher:
+            await other.run((b"SUBSCRIBE", b"other"))
+            with mock.patch.object(store, "range", slow_read):
+                subscribing = asyncio.create_task(
+                    subscriber.run(*[(b"SUBSCRIBE", name) for name in (b"a", b"b", b"c")])
+                )
+                publishing = asyncio.create_task(publisher.run((b"PUBLISH", b"c", b"hello")))
+                for _ in range(3):  # enough for a message that does not wait
+                    await store.put(b"later", b"")
+                message = asyncio.create_task(subscriber.pushed())
+                may_read.set()
+                assert await publishing == [1]
+                await subscribing
+                assert await message == [b"message", b"c", b"hello"]
+
+
+async def test_an_older_cluster_gets_no_transaction_of_which_it_would_run_only_a_part() -> None:
+    client = SilentClient()
+    store = Store(cast(Client, cast(Any, client)), b"", Random(1))
+    both = Block(0, 3, ((b"INCR", b"n"), (b"pfadd", b"seen", b"1")))
+    later = asyncio.get_running_loop().time() + 600
+    answer, _ = await store.ask(both, writes=True, until=later)
+    assert answer.startswith(b"-LOADING PFADD works as soon as all nodes are upgraded")
+    assert not client.sent
+    client.version = 6
+    asking = asyncio.create_task(store.ask(both, writes=True, until=later))
+    await until(lambda: client.sent)
+    client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n:1\r\n",)))
+    assert await asking == (b":1\r\n:1\r\n", 1)
+
+
+async def answer_next(client: SilentClient, reply: bytes) -> None:
+    """Answer the next request, or refuse it if `reply` is empty."""
+    await until(lambda: client.sent)
+    future = client.sent.pop()[2]
+    if reply:
+        future.set_result(CommandsResult(1, (reply,)))
+    else:
+        future.set_exception(Unavailable("no leader"))
+
+
+async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
+    """The gateway may have answered the first piece of a pipeline before the next one comes."""
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    for first, then in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
+        with gateway.connected() as redis:
+            await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
+            replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), answer_next(client, b""))
+            assert str(replies[0]).startswith(then)
+            assert len(gateway.connections) == (first == b"INCR"), "after LOADING, no further piece may run"
+
+
+async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() -> None:
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    for last, expected in ((b":0\r\n", "b'OK'"), (b"", "ERR partly done")):
+        with gateway.connected() as redis:
+            running = asyncio.create_task(redis.run((b"FLUSHDB",)))
+            await until(lambda: client.sent)
+            for connection in gateway.connections.values():
+                connection.until = 0.0  # as if the first step took all the time
+            await answer_next(client, b":1\r\n")
+            await until(lambda running=running: client.sent or running.done())  # type: ignore[misc]
+            assert not running.done()
+            await answer_next(client, last)
+            assert str((await running)[0]).startswith(expected)
+
+
+async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again() -> None:
+    """After `NOAUTH`, redis-py sends its whole pipeline again. By then the gateway may have read a new secret."""
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+
+    async def refuse() -> None:
+        await until(lambda: client.sent)
+        client.sent.pop()[2].set_exception(Refused("the secret has ended", code="unauthenticated"))
+
+    for has_key, first, then in (
+        (True, b"INCR", "ERR not run"),
+        (True, b"GET", "LOADING "),
+        (False, b"INCR", "ERR not run"),
+        (False, b"GET", "NOAUTH "),
+    ):
+        gateway.has_key = has_key
+        with gateway.connected() as redis:
+            await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
+            for _ in range(2):
+                replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), refuse())
+                assert str(replies[0]).startswith(then)
+                assert len(gateway.connections) == (then != "LOADING ")

@@ -1,0 +1,24 @@
+"""The list of codes in `errors.py` has exactly the codes that the program uses."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from pathlib import Path
+
+from kvstore.protocol.errors import CODES
+
+KVSTORE = Path(__file__).parents[3] / "kvstore"
+
+
+def codes_in(source: str) -> Iterator[str]:
+    """Return every literal that is passed as `code=`."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.keyword) and node.arg == "code" and isinstance(node.value, ast.Constant):
+            yield str(node.value.value)
+
+
+def test_every_code_has_a_family() -> None:
+    used = {code: path.name for path in KVSTORE.rglob("*.py") for code in codes_in(path.read_text())}
+    assert len(used) > 50
+    assert {code: name for code, name in used.items() if code not in CODES} == {}

@@ -1,0 +1,327 @@
+"""The log after a power loss or damage: it is cut off or refused, but never wrong.
+
+The tests use a log with a few small segments and a last batch of several records, so that every byte can be tried.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+
+import pytest
+
+from kvstore.protocol.errors import StartupError
+from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, decode_segment_header
+from kvstore.raft.log.wal import Wal
+from tests.fakes.files import FaultyFiles, Stopped, keep_prefix, keep_random
+
+DIRECTORY = "data/wal"
+SEGMENT_BYTES = 500
+SYNCED = 17  # number of entries synced before the last batch
+LAST = 21
+
+Entries = list[tuple[bytes, int, int]]
+
+
+def open_wal(files: FaultyFiles, log: list[str] | None = None, segment_bytes: int = SEGMENT_BYTES) -> Wal:
+    files.make_dirs("data")
+    return Wal.open(
+        files, DIRECTORY, node_id="node-a", segment_bytes=segment_bytes, log=None if log is None else log.append
+    )
+
+
+def entry(index: int, term: int, size_bytes: int = 24) -> tuple[bytes, int, int]:
+    return (f"entry {index} of {term} ".encode().ljust(size_bytes, b"x"), index, term)
+
+
+def write_log(files: FaultyFiles, segment_bytes: int = SEGMENT_BYTES) -> Wal:
+    """Write the entries 1 to SYNCED, synced two at a time, with votes and a truncation in between."""
+    wal = open_wal(files, segment_bytes=segment_bytes)
+    for index in range(1, SYNCED + 1):
+        if index % 5 == 0:
+            wal.append(b"to be truncated", index, 1)
+            wal.sync()
+            wal.truncate_from(index)
+            wal.set_term(index, f"n{index}")
+        wal.append(*entry(index, 1))
+        if index % 2 == 1:
+            wal.sync()
+    return wal
+
+
+def add_last_batch(wal: Wal, size_bytes: int = 24) -> None:
+    for index in range(SYNCED + 1, LAST + 1):
+        wal.append(*entry(index, 2, size_bytes))
+
+
+def expected(last: int, size_bytes: int = 24) -> Entries:
+    old = [entry(index, 1) for index in range(1, min(last, SYNCED) + 1)]
+    return old + [entry(index, 2, size_bytes) for index in range(SYNCED + 1, last + 1)]
+
+
+def try_to_open(files: FaultyFiles, log: list[str] | None = None) -> Wal | StartupError:
+    try:
+        return open_wal(files, log)
+    except StartupError as error:
+        return error
+
+
+def overwrite(image: dict[str, bytes], path: str, offset: int, content: bytes) -> FaultyFiles:
+    data = image[path]
+    return FaultyFiles.of_image(image | {path: data[:offset] + content + data[offset + len(content) :]})
+
+
+# --- torn writes ------------------------------------------------------------------------------------------------------
+
+
+def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
+    """Return the disk after the last batch was written, but before its sync has returned."""
+    files = FaultyFiles()
+    wal = write_log(files, segment_bytes)
+    add_last_batch(wal)
+    work = wal.start_sync()
+    assert work is not None
+    files.stop_after = files.operation_count + 1  # after the write, before the sync
+    with pytest.raises(Stopped):
+        work()
+    return files
+
+
+def test_a_batch_torn_at_every_byte_is_cut_to_whole_records() -> None:
+    batch_bytes = (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
+    seen: dict[int, int] = {}
+    for kept_bytes in range(512 + batch_bytes):
+        files = unsynced_last_batch(segment_bytes=2048)
+        files.crash(keep_prefix(kept_bytes))
+        log: list[str] = []
+        wal = open_wal(files, log, segment_bytes=2048)
+        assert wal.entries == expected(wal.last_index), kept_bytes
+        assert SYNCED <= wal.last_index <= LAST
+        assert wal.durable_index == wal.last_index
+        seen[wal.last_index] = seen.get(wal.last_index, 0) + len(log)
+        for line in log:
+            assert "cut off at offset" in line
+        # New entries replace the lost ones, whatever came after them before.
+        last = wal.last_index
+        wal.append(b"after the tear", last + 1, 3)
+        wal.sync()
+        files.crash()
+        again = open_wal(files, log, segment_bytes=2048)
+        assert again.entries == [*expected(last), (b"after the tear", last + 1, 3)]
+    assert sorted(seen) == list(range(SYNCED, LAST + 1))
+    # Each record was torn at each of its bytes. The last bytes may already have been zero.
+    assert all(seen[last] >= RECORD_HEADER_BYTES + 24 - 4 for last in range(SYNCED, LAST))
+
+
+def test_a_new_segment_torn_by_a_power_loss_does_not_count() -> None:
+    """The first batch of a segment is there completely or not at all, because the segment gets
+    its name after the sync."""
+    for operations in range(8):
+        files = FaultyFiles(random.Random(operations))
+        wal = write_log(files)
+        add_last_batch(wal, size_bytes=200)
+        files.stop_after = files.operation_count + operations
+        with contextlib.suppress(Stopped):
+            wal.sync()
+        files.crash(keep_random(files.chance))
+        wal = open_wal(files)
+        assert wal.entries in (expected(SYNCED), expected(LAST, 200))
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_sectors_of_an_unsynced_batch_survive_in_any_order(seed: int) -> None:
+    """Readable records after a gap prove nothing if all are of one batch."""
+    files = FaultyFiles(random.Random(seed))
+    wal = write_log(files, segment_bytes=1 << 14)
+    for index in range(SYNCED + 1, LAST + 1):
+        wal.append(*entry(index, 2, 700))
+    work = wal.start_sync()
+    assert work is not None
+    files.stop_after = files.operation_count + 1
+    with pytest.raises(Stopped):
+        work()
+    files.crash(keep_random(files.chance))
+    wal = open_wal(files, segment_bytes=1 << 14)
+    assert SYNCED <= wal.last_index <= LAST
+    assert wal.entries == expected(wal.last_index, 700)
+    last = wal.last_index
+    wal.append(*entry(last + 1, 4, 700))
+    wal.sync()
+    files.crash()
+    assert open_wal(files, segment_bytes=1 << 14).entries == [*expected(last, 700), entry(last + 1, 4, 700)]
+
+
+def test_old_records_after_a_torn_tail_never_come_back() -> None:
+    """A new record in place of a lost one may end exactly where an old record begins that was not lost. At a multiple
+    of 256 KiB, no zeroes are written after it."""
+    files = FaultyFiles()
+    wal = open_wal(files, segment_bytes=1 << 21)
+    [head] = files.image().values()
+    second_bytes = 256 * 1024 - decode_segment_header(head)[1] - 2 * RECORD_HEADER_BYTES - 100_000
+    sizes = [100_000, second_bytes, 1000, 1000]
+    for index, size_bytes in enumerate(sizes, 1):
+        wal.append(*entry(index, 1, size_bytes))
+    work = wal.start_sync()
+    assert work is not None
+    files.stop_after = files.operation_count + 1
+    with pytest.raises(Stopped):
+        work()
+
+    def lose_the_second_entry(path: str, offset: int, old: bytes, new: bytes) -> bytes:
+        return old if 110_000 < offset < 200_000 else new
+
+    files.crash(lose_the_second_entry)
+    log: list[str] = []
+    wal = open_wal(files, log, segment_bytes=1 << 21)
+    assert wal.entries == [entry(1, 1, 100_000)]
+    [line] = log
+    assert "bytes of a batch that was not synced" in line
+    wal.append(*entry(2, 2, second_bytes))
+    wal.sync()
+    files.crash()
+    assert open_wal(files, segment_bytes=1 << 21).entries == [entry(1, 1, 100_000), entry(2, 2, second_bytes)]
+
+
+# --- flipped bytes ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("flip", [0x01, 0x80, 0xFF])
+@pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, SEGMENT_BYTES + 180])
+def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segment_bytes: int) -> None:
+    files = FaultyFiles()
+    wal = write_log(files, segment_bytes)
+    segments_before = len(files.image())
+    add_last_batch(wal)
+    wal.sync()
+    image = files.image()
+    assert len(image) >= 3
+    newest = max(image)
+    last_batch_position = wal.position - (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
+    refused = cut = harmless = 0
+    for path, data in image.items():
+        # After the records of a segment there are zeroes. They are read only in the last segment.
+        used_bytes = len(data.rstrip(b"\0")) + (8 if path == newest else 0)
+        for offset in range(min(used_bytes, len(data))):
+            damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
+            log: list[str] = []
+            opened = try_to_open(damaged, log)
+            if isinstance(opened, StartupError):
+                assert opened.code == "wal_damaged"
+                assert f"{path} is damaged at offset" in opened.message
+                refused += 1
+                continue
+            # Only the last batch of the newest segment may be cut off, because no later record
+            # proves that it was synced.
+            assert path == newest, offset
+            assert log, offset
+            assert opened.position >= last_batch_position
+            assert opened.entries == expected(opened.last_index)
+            assert (opened.term, opened.voted_for) == (15, "n15")
+            if opened.last_index == LAST:
+                harmless += 1
+            else:
+                assert opened.last_index >= SYNCED
+                cut += 1
+    assert harmless == min(8, len(image[newest]) - len(image[newest].rstrip(b"\0")))
+    # A segment gets its name after the sync of its first batch. So that batch is never cut off.
+    last_batch_begins_segment = len(image) > segments_before
+    assert last_batch_begins_segment is (segment_bytes == SEGMENT_BYTES)
+    assert cut == (0 if last_batch_begins_segment else (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24))
+    assert refused > 800
+
+
+@pytest.mark.parametrize("flip", [0x01, 0xFF])
+@pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, SEGMENT_BYTES + 180])
+def test_after_a_clean_close_a_flip_of_any_byte_is_refused(flip: int, segment_bytes: int) -> None:
+    files = FaultyFiles()
+    wal = write_log(files, segment_bytes)
+    add_last_batch(wal)
+    wal.close()
+    image = files.image()
+    for path, data in image.items():
+        used_bytes = len(data.rstrip(b"\0"))
+        for offset in range(used_bytes):
+            damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
+            opened = try_to_open(damaged)
+            if isinstance(opened, StartupError):
+                continue
+            # The record that a clean close adds says only that everything before it was synced.
+            assert path == max(image)
+            assert offset >= used_bytes - RECORD_HEADER_BYTES
+            assert opened.entries == expected(LAST)
+
+
+def test_the_error_names_the_file_the_offset_and_the_remedy() -> None:
+    files = FaultyFiles()
+    write_log(files).close()
+    image = files.image()
+    path = min(image)
+    offset = image[path].index(b"entry 2 of 1")
+    with pytest.raises(StartupError) as caught:
+        open_wal(overwrite(image, path, offset, b"E"))
+    assert caught.value.code == "wal_damaged"
+    assert f"{path} is damaged at offset {offset - RECORD_HEADER_BYTES}" in caught.value.message
+    assert "kvstore member remove" in caught.value.message
+    assert "kvstore join" in caught.value.message
+
+
+def test_a_hole_in_a_synced_batch_is_refused_and_in_the_last_one_cut() -> None:
+    files = FaultyFiles()
+    wal = open_wal(files, segment_bytes=1 << 14)
+    for index in range(1, 13):
+        wal.append(*entry(index, 1))
+        if index % 4 == 0:
+            wal.sync()
+    image = files.image()
+    [path] = image
+    for index in range(1, 13):
+        offset = image[path].index(f"entry {index} ".encode()) - RECORD_HEADER_BYTES
+        damaged = overwrite(image, path, offset, bytes(RECORD_HEADER_BYTES + 24))
+        if index <= 8:
+            with pytest.raises(StartupError, match=f"offset {offset}:"):
+                open_wal(damaged, segment_bytes=1 << 14)
+        else:
+            assert open_wal(damaged, segment_bytes=1 << 14).last_index == index - 1
+
+
+def test_a_segment_cut_short_is_refused_unless_it_is_the_last_batch() -> None:
+    files = FaultyFiles()
+    wal = write_log(files)
+    add_last_batch(wal)
+    wal.sync()
+    image = files.image()
+    for path in sorted(image)[:-1]:
+        for size in range(0, len(image[path].rstrip(b"\0")), 7):
+            with pytest.raises(StartupError) as caught:
+                open_wal(FaultyFiles.of_image(image | {path: image[path][:size]}))
+            assert caught.value.code == "wal_damaged"
+    newest = max(image)
+    for size in range(len(image[newest])):
+        opened = try_to_open(FaultyFiles.of_image(image | {newest: image[newest][:size]}))
+        if isinstance(opened, StartupError):
+            continue
+        assert opened.entries == expected(opened.last_index)
+
+
+def test_old_bytes_after_the_end_of_a_log_do_not_count_as_records() -> None:
+    """This includes a whole log as a value: a record counts only at its own position in its own log."""
+    files = FaultyFiles()
+    write_log(files).close()
+    image = files.image()
+    whole = b"".join(image.values()).rstrip(b"\0")
+    files = FaultyFiles()
+    wal = open_wal(files, segment_bytes=1 << 16)
+    for index in range(1, 5):
+        wal.append(whole, index, 1)
+        wal.sync()
+    path = max(files.image())
+    end = len(files.image()[path].rstrip(b"\0"))
+    for junk in (whole, image[min(image)], whole[:100]):
+        log: list[str] = []
+        damaged = overwrite(files.image(), path, end, junk)
+        opened = open_wal(damaged, log, segment_bytes=1 << 16)
+        assert opened.entries == [(whole, index, 1) for index in range(1, 5)]
+        assert len(log) == 1
+    # The last batch is torn, and is full of bytes that look like records.
+    damaged = overwrite(files.image(), path, end - len(whole) - 10, b"????")
+    assert open_wal(damaged, segment_bytes=1 << 16).last_index == 3

@@ -1,0 +1,185 @@
+"""Snapshots between complete nodes when the receiver cannot accept one."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from kvstore.protocol.errors import KvError, StartupError
+from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.log.record_format import payload_of
+from kvstore.raft.node import RaftNode
+from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
+from tests.kvstore.raft.cluster import Cluster
+
+
+def lagging() -> tuple[Cluster, RaftNode, RaftNode]:
+    """Return a cluster led by a. c has just come back, and needs a snapshot."""
+    cluster = Cluster()
+    cluster.start("a", "b", "c")
+    leader = cluster.lead("a")
+    cluster.make_lag("c")
+    (node,) = cluster.start("c")
+    return cluster, leader, node
+
+
+def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each snapshot costs the leader a flush and a checkpoint."""
+    cluster, leader, node = lagging()
+    term, taken = leader.term, []
+    checkpoint = leader.machine.checkpoint
+
+    def counted(path: str) -> Checkpoint:
+        taken.append(path)
+        return checkpoint(path)
+
+    def no_space(*_args: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(leader.machine, "checkpoint", counted)
+    with monkeypatch.context() as full:
+        full.setattr(node._snapshots._receiver, "_prepare", no_space)
+        cluster.time.advance(4 * RETRY_S)
+        assert 2 <= len(taken) <= 5
+        assert leader.status().alarms == ("snapshot_failed:c",)
+    assert (leader.is_leader, leader.term) == (True, term)  # c receives signs of life, and starts no election
+    assert node.failure is None
+    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * RETRY_S)
+    cluster.until(lambda: not leader.status().alarms)
+
+
+@pytest.mark.parametrize("log_bytes_max", [LOG_MARGIN_BYTES, 0])
+def test_a_flush_between_a_snapshot_and_the_entries_after_it(
+    monkeypatch: pytest.MonkeyPatch, log_bytes_max: int
+) -> None:
+    """The log is kept for a peer that will soon receive it. If the log has become too long by then, the peer
+    needs another snapshot."""
+    monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)
+    cluster, leader, node = lagging()
+    sent = leader._replicas._sent
+    snapshots = []
+
+    def sent_late(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
+        assert error is None
+        snapshots.append(checkpoint)
+        if len(snapshots) > 1:
+            sent(peer, error, checkpoint)
+            return
+
+        def flushed() -> None:
+            sent(peer, None, checkpoint)
+            leader._flush._ended(leader.machine.flush(), None)
+
+        for number in range(100, 110):
+            cluster.propose(leader, number)
+        leader.propose(b"the last before the flush", lambda _result, _error: cluster.time.call_soon(flushed))
+
+    monkeypatch.setattr(leader._replicas, "_sent", sent_late)
+    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index > 30, within_s=4 * RETRY_S)
+    assert cluster.machine("c").payloads == cluster.machine("a").payloads
+    cluster.time.advance(0.5)
+    assert len(snapshots) == (1 if log_bytes_max else 2)
+    leader._flush._ended(leader.machine.flush(), None)
+    assert cluster.wal("a").first_index == leader.machine.applied_index, "the log is not kept for any peer any more"
+
+
+def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> tuple[Cluster, list[int]]:
+    """Return a cluster in which c needs a snapshot of 200 kB, and the indexes of the snapshots that were sent.
+
+    The link carries 100 kB a second of snapshots. Meanwhile this share of it is written, and the leader flushes often.
+    """
+    monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", 10_000)
+    monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 10_000)
+    cluster = Cluster()
+    cluster.start("a", "b", "c")
+    leader = cluster.lead("a")
+    cluster.commit("x" * 200_000)
+    cluster.make_lag("c")
+    cluster.machine("a").flush_every = 2
+    sent, snapshots = leader._replicas._sent, []
+
+    def sent_slowly(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
+        assert checkpoint is not None
+        snapshots.append(checkpoint.index)
+        for step in range(20 if len(snapshots) == 1 else 0):
+            cluster.time.call_later(step / 10, cluster.propose, leader, f"{step:{int(10_000 * writes_per_link)}}")
+        cluster.time.call_later(2.0, sent, peer, error, checkpoint)
+
+    monkeypatch.setattr(leader._replicas, "_sent", sent_slowly)
+    return cluster, snapshots
+
+
+def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log grows with the size of the snapshot, but only on the disk. Afterwards it is short again."""
+    cluster, snapshots = slow_snapshots(monkeypatch, 0.9)
+    leader, wal = cluster.nodes["a"], cluster.wal("a")
+    send = leader._snapshots.send
+    # The snapshot is known to be on its way for a heartbeat at least.
+    monkeypatch.setattr(leader._snapshots, "send", lambda *asked: (send(*asked), leader._snapshots._pace.sent(2**24)))
+    cluster.start("c")
+    cluster.until(lambda: wal.size_bytes > 150_000)
+    assert sum(len(payload) for payload, _, _ in wal.entries if isinstance(payload, bytes)) < 50_000
+    cluster.time.advance(3.0)
+    assert cluster.machine("c").payloads == cluster.machine("a").payloads
+    assert (len(snapshots), leader.status().alarms) == (1, ())
+    assert wal.size_bytes < 50_000
+
+
+def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a log of small entries would hold the leader's loop for half a second at a time."""
+    monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr("kvstore.raft.log.wal.LOADED_AT_ONCE_MAX", 4, raising=False)
+    cluster = Cluster()
+    cluster.start("a", "b")
+    leader, wal = cluster.lead("a"), cluster.wal("a")
+    for number in range(30):
+        cluster.commit(str(number))
+    wal.unload_before(leader.machine.applied_index)
+    read, end_turn = [0], leader._outbox.end_turn
+
+    def counted(seed: int, record: bytes, position: int) -> bytes | None:
+        read[-1] += 1
+        return payload_of(seed, record, position)
+
+    monkeypatch.setattr("kvstore.raft.log.wal.payload_of", counted)
+    monkeypatch.setattr(leader._outbox, "end_turn", lambda: (end_turn(), read.append(0)))
+    cluster.start("c")
+    cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)
+    assert max(read) == 4
+
+
+def test_a_peer_whose_link_is_too_slow_raises_an_alarm_and_bounds_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, snapshots = slow_snapshots(monkeypatch, 3.0)
+    leader = cluster.nodes["a"]
+    cluster.start("c")
+    cluster.until(lambda: leader.status().alarms == ("follower_too_slow:c",))
+    assert cluster.has_logged("a", "peer cannot catch up")
+    assert cluster.wal("a").size_bytes < 400_000
+    cluster.until(lambda: not leader.status().alarms, within_s=20.0)  # the writes have ended
+    assert len(snapshots) == 2
+
+
+def test_a_node_that_cannot_open_a_snapshot_stops_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise it would go on without a state, and answer no requests."""
+    cluster, leader, node = lagging()
+    fatal: list[KvError] = []
+    node.on_fatal = fatal.append
+
+    def damaged(_path: str) -> None:
+        raise StartupError("the state is damaged", code="state_damaged")
+
+    monkeypatch.setattr(node.machine, "restore", damaged)
+    cluster.until(lambda: node.failure is not None)
+    assert [error.code for error in fatal] == ["state_damaged"]
+    assert node.status().role == "failed"
+    cluster.until(lambda: not leader._replicas._receiving, within_s=60.0)
+    assert cluster.leader is leader
+    # After a restart it has its old state, and receives the snapshot again.
+    cluster.crash("c")
+    (node,) = cluster.start("c")
+    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * RETRY_S)
+    assert cluster.machine("c").payloads == cluster.machine("a").payloads

@@ -1,0 +1,86 @@
+"""A node that is behind says so, and `kvstore health` and `kvstore status` do not count it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.cli import cluster as commands
+from kvstore.protocol.model import Member, NodeStatus
+from kvstore.raft.lag import BEHIND_MAX, BEHIND_MAX_S, Lag
+from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadAck, ReadProbe
+from kvstore.server.http import HttpDoor
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
+from tests.kvstore.raft.fixtures import data
+
+MEMBERS = tuple(Member(name, f"{name}:1", f"{name}:2", "", True) for name in ("n1", "n2", "n3"))
+UP_TO_DATE = NodeStatus("n1", "c", "follower", "n1", "n1:2", 1, 15_007, 15_007, 15_007, 15_007, 1, MEMBERS, ())
+AT_SIX = replace(UP_TO_DATE, commit_index=6, applied_index=6, last_index=6)
+
+
+def test_a_follower_knows_how_far_its_leader_is() -> None:
+    cluster = Cluster()
+    (node,) = cluster.start("b")
+    leader = ScriptedPeer(cluster, "a", "b")
+    leader.ask("b", AppendEntries(1, 500, 500, 1, ()), AppendReply)
+    assert node.status().behind == "it is 499 entries behind"
+    leader.ask("b", ReadProbe(1, 0), ReadAck)
+    assert "snapshot" in node.status().behind
+    leader.ask("b", AppendEntries(1, 500, 1, 0, ((1, data("x")),) * 499), AppendReply)
+    cluster.until(lambda: not node.status().behind, within_s=0.1)
+
+
+def test_a_node_is_behind_by_many_entries_or_for_a_long_time() -> None:
+    lag = Lag()
+    lag.heard_append(20, applied=10, heard_before_at=100.0)
+    assert not lag.why_behind(10, 10, 101.0)
+    lag.heard_append(30, applied=15, heard_before_at=104.0)
+    assert lag.why_behind(15, 15, 101.0 + BEHIND_MAX_S) == "it is 15 entries behind"
+    assert not lag.why_behind(20, 20, 101.0 + BEHIND_MAX_S)
+    assert lag.why_behind(21 + BEHIND_MAX, 20, 101.0)
+
+
+def test_a_node_that_is_behind_is_not_ready() -> None:
+    class Node:
+        def why_not_serving(self) -> str:
+            return ""
+
+        def certificate_left_s(self) -> None:
+            return None
+
+        def status(self) -> NodeStatus:
+            return replace(AT_SIX, behind="it is 15001 entries behind")
+
+    door = HttpDoor.__new__(HttpDoor)
+    door._node = cast(Any, Node())
+    assert door.why_not_ready() == "it is 15001 entries behind"
+
+
+class Nodes:
+    """A client whose n3 answers with `third`, and is also the node that answers first."""
+
+    def __init__(self, third: NodeStatus, members: tuple[Member, ...] = MEMBERS) -> None:
+        self.third, self.members = replace(third, name="n3"), members
+
+    async def status(self, address: str = "", **_options: object) -> NodeStatus:
+        await asyncio.sleep(0)
+        return self.third if address in ("", "n3:2") else replace(UP_TO_DATE, name=address[:2], members=self.members)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "said"),
+    [
+        (Nodes(UP_TO_DATE), "3 of 3 voters answer"),
+        (Nodes(AT_SIX), "2 of 3 voters answer and are up to date; n3: it is 15001 entries behind"),
+        (Nodes(replace(AT_SIX, members=MEMBERS[:1])), "2 of 3 voters answer and are up to date; n3: it is 15001"),
+        (Nodes(replace(UP_TO_DATE, storage_error="full")), "2 of 3 voters answer and are up to date; n3: full"),
+        (Nodes(replace(UP_TO_DATE, leader="")), "2 of 3 voters answer and are up to date; n3: it knows no leader"),
+        (Nodes(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))), "2 of 3 voters answer (not n3)"),
+        (Nodes(AT_SIX, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))), "2 of 2 voters answer; learner n3: it is"),
+    ],
+)
+async def test_health_counts_only_the_voters_that_do_their_part(nodes: Nodes, said: str) -> None:
+    assert commands._who_answers(await commands._ask_all(cast(Any, nodes), 0.01)).startswith(said)

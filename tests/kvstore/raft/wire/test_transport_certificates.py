@@ -1,0 +1,171 @@
+"""Peers with certificates: who may say that it is n1, and how a cluster gets its certificates without a pause."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+import pytest
+
+from kvstore.raft.wire.transport import START_S, Identity, Transport
+from kvstore.system.env import Environment, SystemFiles
+from kvstore.system.tls import Tls
+from tests.fakes.network import FakeNetwork, VirtualTime, run
+from tests.fakes.pki import Pki
+from tests.kvstore.raft import cluster as raft_cluster
+
+
+class Node:
+    """A node that welcomes everybody who can prove a name."""
+
+    def __init__(self, cluster: Cluster, name: str, tls: Tls | None) -> None:
+        self.name = name
+        self.up: set[str] = set()
+        self.got: list[tuple[str, bytes]] = []
+        self.lines: list[dict[str, Any]] = []
+        env = Environment(
+            cluster.time, random.Random(1), cluster.time, cluster.network.host(name), SystemFiles(), tls=tls
+        )
+        self.transport = Transport(env, Identity("c", name, f"id-{name}"), f"{name}:1", self, log=self)
+        run(self.transport.start())
+        self.transport.set_peers({other: f"{other}:1" for other in cluster.names if other != name})
+
+    def accept(self, identity: Identity) -> tuple[str, str] | None:
+        return None
+
+    judge = accept
+
+    def peer_up(self, name: str) -> None:
+        self.up.add(name)
+
+    def peer_down(self, name: str) -> None:
+        self.up.discard(name)
+
+    def peer_drained(self, name: str) -> None: ...
+
+    def received(self, name: str, body: bytes) -> None:
+        self.got.append((name, body))
+
+    def warning(self, event: str, /, **fields: Any) -> None:
+        self.lines.append(fields)
+
+    info = error = warning
+
+
+class Cluster:
+    def __init__(self, *names: str) -> None:
+        self.names = names
+        self.time = VirtualTime()
+        self.network = FakeNetwork(self.time)
+        self.nodes: dict[str, Node] = {}
+
+    def start(self, name: str, tls: Tls | None) -> Node:
+        """Start a node, or restart it with other certificates."""
+        if name in self.nodes:
+            self.nodes[name].transport.stop()
+            self.time.advance(0.1)
+        self.nodes[name] = Node(self, name, tls)
+        return self.nodes[name]
+
+    def all_are_connected(self) -> bool:
+        return all(len(node.up) == len(self.names) - 1 for node in self.nodes.values())
+
+
+def plain_connections(transports: Iterable[Transport]) -> int:
+    """Return the number of connections whose bytes can be read on the wire."""
+    connections = [connection for transport in transports for connection in transport._connections]
+    return sum(connection.is_open and connection.certified_names is None for connection in connections)
+
+
+def test_nodes_of_one_ca_talk_with_each_other(pki: Pki) -> None:
+    cluster = Cluster("n1", "n2")
+    first, second = (cluster.start(name, pki.tls(name)) for name in cluster.names)
+    cluster.time.run_until(cluster.all_are_connected)
+    assert first.transport.send("n2", b"hello")
+    cluster.time.advance(1)
+    assert second.got == [("n1", b"hello")]
+    assert plain_connections([first.transport, second.transport]) == 0
+
+
+@pytest.mark.parametrize(
+    ("files", "ca", "code"),
+    [
+        ("n3", "ca", "certificate_mismatch"),
+        ("shop", "ca", "certificate_wrong_purpose"),
+        ("proxy", "ca", "certificate_wrong_purpose"),
+        ("n1-stranger", "stranger", "certificate_untrusted"),
+        ("n1-expired", "ca", "certificate_expired"),
+    ],
+)
+def test_a_node_cannot_pretend_to_be_another(pki: Pki, files: str, ca: str, code: str) -> None:
+    """The false n1 is refused in both directions, and both logs say why."""
+    cluster = Cluster("n1", "n2")
+    real = cluster.start("n2", pki.tls("n2"))
+    # `Pki.tls` takes the name from the file, so the false node does not notice its mistake.
+    false = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.shown(files, ca))
+    cluster.time.advance(START_S + 5)
+    assert real.up == false.up == set()
+    assert real.transport.refused[code]
+    assert code in {line["code"] for line in real.lines}
+    assert false.lines
+
+
+def test_a_stopped_reader_is_noticed_although_small_messages_keep_coming(pki: Pki) -> None:
+    cluster = Cluster("n1", "n2")
+    first, second = (cluster.start(name, pki.tls(name)) for name in cluster.names)
+    cluster.time.run_until(cluster.all_are_connected)
+    (accepted,) = (c for c in second.transport._connections if c.is_open and not c.dialled)
+    accepted.pause_reading()
+    for _ in range(10):
+        assert first.transport.send("n2", bytes(100_000))
+    for _ in range(100):
+        first.transport.send("n2", b"heartbeat")
+        cluster.time.advance(0.2)
+    assert first.transport.dropped["overloaded"] == 1
+
+
+class Upgraded(raft_cluster.Cluster):
+    """Real Raft nodes. Those in `tls` have certificates."""
+
+    def __init__(self) -> None:
+        super().__init__(("n1", "n2", "n3"))
+        self.tls: dict[str, Tls] = {}
+
+    def environment(self, name: str) -> Environment:
+        return msgspec.structs.replace(super().environment(name), tls=self.tls.get(name))
+
+
+def test_a_cluster_gets_certificates_while_it_serves(pki: Pki) -> None:
+    """These are the steps of docs/operations.md. Each node is restarted twice, and the other two commit meanwhile."""
+    cluster = Upgraded()
+    cluster.start("n1", "n2", "n3")
+    cluster.commit("plain")
+    for accepts_plain in (True, False):
+        for name in ("n1", "n2", "n3"):
+            cluster.crash(name)
+            cluster.commit(f"without {name}")
+            cluster.tls[name] = pki.tls(name, accepts_plain=accepts_plain)
+            cluster.start(name)
+            cluster.commit(f"with {name}")
+        cluster.time.advance(3)
+        assert plain_connections(node._transport for node in cluster.nodes.values()) == 0
+    assert len(cluster.machine("n1").payloads) == 13
+
+
+def test_a_node_without_tls_is_refused_once_all_must_have_it(pki: Pki) -> None:
+    cluster = Cluster("n1", "n2")
+    plain, strict = cluster.start("n1", None), cluster.start("n2", pki.tls("n2"))
+    cluster.time.advance(START_S + 5)
+    assert plain.up == strict.up == set()
+    assert set(strict.transport.refused) == {"tls_required", "tls_not_offered"}
+    assert set(plain.transport.refused) == {"tls_required", "tls_not_offered"}
+
+
+def test_errors_say_what_to_do(pki: Pki) -> None:
+    cluster = Cluster("n1", "n2")
+    cluster.start("n1", None)
+    strict = cluster.start("n2", pki.tls("n2"))
+    cluster.time.advance(START_S + 5)
+    assert any("kvstore serve --certs" in line["message"] for line in strict.lines)

@@ -1,0 +1,68 @@
+"""Short requests cannot take the memory or the time of the nodes."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+import pytest
+
+from kvstore.protocol import model
+from kvstore.redis import answers
+from tests.kvstore.redis.test_state import Node, block
+
+LARGE = "x" * 1_000_000
+NUMBERS = " ".join(map(str, range(200)))
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["GET string"] * 100,
+        ["GETRANGE string 1 -1"] * 100,
+        ["HRANDFIELD hash -100 WITHVALUES"],
+        ["SORT list ALPHA" + " GET #" * 100 + " STORE sorted"],
+    ],
+    ids=lambda commands: commands[0].split()[0],
+)
+def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
+    node = Node()
+    node.run(block(f"SET string {LARGE}"), block(f"HSET hash field {LARGE}"), block(f"RPUSH list {LARGE}"))
+    tracemalloc.start()
+    try:
+        node.run(block(*commands))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 20 * len(LARGE)
+    assert node.machine.revision == 3
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["SADD set a", "SRANDMEMBER set -20000"],
+        ["RPUSH list 1 2 3 4 5", "SORT list" + " GET #" * 1000],
+        [f"SADD set {NUMBERS}", *["COPY set other REPLACE"] * 10],
+        [f"ZADD set {NUMBERS}", *["ZUNIONSTORE other 1 set"] * 20],
+        ["SET a 1", "KEYS " + "*a" * 1000],
+        ["SADD set " + "a" * 100_000, "SSCAN set 0 MATCH *" + "a" * 100 + "b"],
+    ],
+    ids=lambda commands: commands[1].split()[0],
+)
+def test_work_in_memory_counts(commands: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model, "SCANNED_MAX", 1000)
+    assert Node().run(block(*commands))[0].startswith(answers.REFUSED + b"ERR this needs too much time")
+
+
+def test_the_blocks_of_a_read_share_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model, "SCANNED_MAX", 400)
+    node = Node()
+    node.run(block("SETBIT a 8000000 1"))
+    for _ in range(2):
+        assert node.look(*[block("BITCOUNT a")] * 3) == [b":1\r\n", b":1\r\n", answers.AGAIN]
+
+
+def test_replies_that_were_too_large_count() -> None:
+    node = Node()
+    node.run(block(f"SET a {LARGE}"))
+    assert node.run(*[block("MGET a a")] * 2) == [answers.TOO_LARGE, answers.AGAIN]

@@ -1,0 +1,136 @@
+"""Keys, their members and their times, as records."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, Shared
+from kvstore.redis.table import NAME_BYTES_MAX, SMALL_MEMBERS_MAX
+from kvstore.redis.view import TimeNotCommitted
+from tests.kvstore.redis.fakes import ROOT, FakeView, Store
+
+
+def database(view: FakeView, now_ms: int = 1000, *, writes: bool = True, committed_ms: int = 0) -> Database:
+    return Shared(view, ROOT, now_ms, committed_ms or now_ms, 1, writes=writes).database(0)
+
+
+def names(view: FakeView) -> list[bytes]:
+    return [name.removeprefix(ROOT) for name in sorted(view.records)]
+
+
+def test_members_get_records_of_their_own_if_there_are_many() -> None:
+    view = FakeView()
+    db = database(view)
+    db.make(b"h", Kind.HASH).table.put(b"f", b"v")
+    db.save()
+    assert names(view) == [b"0/h"]
+    table = db.make(b"h", Kind.HASH).table
+    for number in range(SMALL_MEMBERS_MAX):
+        assert table.put(b"%03d" % number, b"")
+    assert not table.put(b"f", b"w")
+    db.save()
+    assert len(view.records) == SMALL_MEMBERS_MAX + 2
+
+    again = database(view).make(b"h", Kind.HASH).table
+    assert again.count == SMALL_MEMBERS_MAX + 1
+    assert again.get(b"f") == b"w"
+    assert [name for name, _ in again.scan(b"001", b"003")] == [b"001", b"002"]
+    assert [name for name, _ in again.scan(b"126", reverse=True)] == [b"f", b"127", b"126"]
+
+
+def test_each_change_of_a_member_changes_the_record_of_its_key() -> None:
+    view = FakeView()
+    for turn in range(2):
+        view.now_revision = turn + 1
+        db = database(view)
+        for number in range(SMALL_MEMBERS_MAX + 1):
+            db.make(b"h", Kind.HASH).table.put(b"%d" % number, b"%d" % turn)
+        db.save()
+        assert view.revision(ROOT + b"0/h") == turn + 1
+
+
+def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
+    view = FakeView()
+    table = database(view).make(b"h", Kind.HASH).table
+    for number in range(200):
+        table.put(b"%03d" % number, b"")
+    table.stored()
+    assert [name for name, _ in table.take_first(2)] == [b"000", b"001"]
+    assert [name for name, _ in table.take_first(5, end=b"004")] == [b"002", b"003"]
+    table.put(b"001", b"new")
+    assert table.take_first(2) == [(b"001", b"new"), (b"004", b"")]
+
+
+def test_an_emptied_key_goes_with_its_time() -> None:
+    view = FakeView()
+    db = database(view)
+    key = db.make(b"h", Kind.HASH)
+    key.table.put(b"f", b"")
+    key.expire_at(5000)
+    db.settle()
+    db.save()
+    assert len(view.records) == 2
+    db.make(b"h", Kind.HASH).table.delete(b"f")
+    db.settle()
+    assert db.find(b"h") is None
+    db.save()
+    assert not view.records
+
+
+def test_a_deleted_large_key_leaves_its_members_to_be_swept() -> None:
+    view = FakeView()
+    db = database(view)
+    for number in range(SMALL_MEMBERS_MAX + 1):
+        db.make(b"h", Kind.HASH).table.put(b"%d" % number, b"")
+    db.save()
+    store = Store()
+    store.view = view
+    assert store.run([b"RENAME", b"h", b"g"], [b"DEL", b"g"]) == [b"+OK\r\n", b":1\r\n"]
+    assert names(view)[0].startswith(b"*garbage/")
+    assert all(name.startswith(b"*members/") for name in names(view)[1:])
+
+
+def test_a_read_hides_a_key_only_if_its_time_is_committed() -> None:
+    store = Store()
+    store.run([b"SET", b"k", b"v", b"PX", b"10"])
+    end_ms = store.now_ms + 10
+    assert database(store.view, end_ms - 1, writes=False).find(b"k") is not None
+    with pytest.raises(TimeNotCommitted):
+        database(store.view, end_ms, writes=False, committed_ms=end_ms - 1).find(b"k")
+    assert database(store.view, end_ms, writes=False).find(b"k") is None
+    assert len(store.view.records) == 2  # a read changes nothing
+    store.now_ms = end_ms
+    assert store.run([b"GET", b"k"]) == [b"_\r\n"]
+    assert not store.view.records
+
+
+def test_a_later_time_needs_no_new_record_in_the_expiry_index() -> None:
+    store = Store()
+    store.run([b"SET", b"k", b"v", b"PX", b"1000"])
+    before = names(store.view)
+    store.run([b"PEXPIRE", b"k", b"2000"])
+    assert names(store.view) == before
+    store.run([b"PEXPIRE", b"k", b"500"])
+    assert names(store.view) != before
+    store.run([b"PERSIST", b"k"])
+    assert names(store.view) == [b"0/k"]
+
+
+def test_what_is_too_long_changes_nothing() -> None:
+    store = Store()
+    store.run([b"SET", b"k", b"v"])
+    long = bytes(STRING_BYTES_MAX + 1)
+    for args in ([b"SET", b"k", long], [b"APPEND", b"k", long], [b"SETRANGE", b"k", b"%d" % STRING_BYTES_MAX, b"v"]):
+        (reply,) = store.run(args)
+        assert reply.startswith(b"-ERR string exceeds")
+    (reply,) = store.run([b"SET", bytes(KEY_NAME_BYTES_MAX + 1), b"v"])
+    assert reply.startswith(b"-ERR a key may have")
+    (reply,) = store.run([b"MSET", b"k", b"w", b"l", long])
+    assert reply.startswith(b"-ERR string exceeds")
+    assert store.run([b"GET", b"k"]) == [b"$1\r\nv\r\n"]
+    assert NAME_BYTES_MAX > 3_000
+
+
+def test_a_subcommand_refuses_a_wrong_number_of_arguments() -> None:
+    (reply,) = Store().run([b"OBJECT", b"encoding"])
+    assert reply == b"-ERR wrong number of arguments for 'object|encoding' command\r\n"

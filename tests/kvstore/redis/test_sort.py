@@ -1,0 +1,76 @@
+"""SORT: random options give the same answers as from a real Redis server, and a few things that it cannot show."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+from kvstore.redis.registry import COMMANDS
+from tests.kvstore.redis.alike import both
+from tests.kvstore.redis.fakes import Store
+from tests.kvstore.redis.real import needs_redis
+
+KEYS = (b"numbers", b"texts", b"set", b"scores", b"none", b"w_3", b"h_1")
+TARGETS = (b"target", b"w_1")
+ELEMENTS = (b"1", b"3", b"-2.5", b" 7", b"1e1", b"")
+TEXTS = (b"b", b"a b", b"B", b"3", b"b")
+# All weights differ, because Redis returns elements with the same weight in any order. A STORE may replace the first.
+WEIGHTS = {
+    b"1": b"5", b"3": b"40", b"-2.5": b"inf", b" 7": b"-3", b"1e1": b"6", b"": b" 7", b"9": b"8", b"b": b"0.5",
+    b"a b": b"1", b"B": b"",
+}  # fmt: skip
+PREPARED = (
+    (b"DEL", b"numbers", b"texts", b"set", b"scores"),
+    (b"RPUSH", b"numbers", *ELEMENTS),
+    (b"RPUSH", b"texts", *TEXTS),
+    (b"SADD", b"set", *ELEMENTS),
+    (b"ZADD", b"scores", b"5", b"1", b"4", b"3", b"4", b"-2.5", b"-1", b"9"),
+    *[(b"SET", b"w_" + element, weight) for element, weight in WEIGHTS.items()],
+    *[(b"HSET", b"h_" + element, b"f", weight, b"->", b"arrow") for element, weight in WEIGHTS.items()],
+)
+PATTERNS = (b"w_*", b"h_*->f", b"h_*->", b"h_*->->", b"*", b"#", b"w_1", b"*_1")
+OPTIONS = (
+    (b"ASC",), (b"desc",), (b"ALPHA",), (b"alpha",), (b"LIMIT", b"1", b"3"), (b"limit", b"-1", b"2"),
+    (b"LIMIT", b"2", b"-1"), (b"LIMIT", b"9", b"9"), (b"LIMIT", b"0", b"0"), (b"LIMIT", b"x", b"1"), (b"LIMIT", b"1"),
+    (b"x",), (b"LIMIT", b"9223372036854775807", b"9223372036854775807"),
+)  # fmt: skip
+
+
+@needs_redis
+def test_random_options(tmp_path: Path) -> None:
+    chance = Random(1)
+    with both(tmp_path) as stores:
+        for turn in range(2_000):
+            if turn % 20 == 0:
+                for command in PREPARED:
+                    stores.run(*command)
+            name, key = chance.choice((b"SORT", b"SORT", b"SORT_RO")), chance.choice(KEYS)
+            parts = chance.choices(OPTIONS, k=chance.choice((0, 1, 1, 2, 3)))
+            parts += [(b"GET", chance.choice(PATTERNS)) for _ in range(chance.choice((0, 0, 1, 2)))]
+            if chance.random() < 0.5:
+                # Redis returns a set that is not sorted in any order.
+                parts.append((b"BY", chance.choice((b"w_*", b"w_*", b"h_*->f") + (b"nosort", b"#") * (key != b"set"))))
+            if chance.random() < 0.2:
+                parts.append((b"STORE", chance.choice(TARGETS)))
+            chance.shuffle(parts)
+            if chance.random() < 0.05:
+                parts.append((chance.choice((b"BY", b"GET", b"STORE")),))
+            stores.run(name, key, *[argument for part in parts for argument in part])
+            stores.compare(TARGETS)
+        stores.run(b"SORT", b"set", b"BY", b"nosort", b"DESC", b"LIMIT", b"1", b"3", b"STORE", b"target")
+        stores.compare(TARGETS)
+
+
+def test_a_list_can_be_sorted_in_its_place() -> None:
+    store = Store()
+    store.run([b"RPUSH", b"l", b"3", b"1", b"2"], [b"SORT", b"l", b"STORE", b"l"])
+    assert store.run([b"LRANGE", b"l", b"0", b"-1"]) == [b"*3\r\n$1\r\n1\r\n$1\r\n2\r\n$1\r\n3\r\n"]
+
+
+def test_which_keys_it_uses() -> None:
+    """A pattern can name any key. Then there are no certain ones, and the command needs access to all."""
+    keys = COMMANDS[b"SORT"].keys
+    assert keys.of([b"SORT", b"l"]) == [b"l"]
+    assert keys.of([b"SORT", b"l", b"BY", b"nosort", b"GET", b"#", b"store", b"m"]) == [b"l", b"m"]
+    assert keys.of([b"SORT", b"l", b"get", b"secret:*"]) == []
+    assert keys.of([b"SORT", b"l", b"BY", b"secret:*->f", b"STORE", b"m"]) == []

@@ -1,0 +1,346 @@
+"""Redis commands inside `apply`, and as reads."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvstore.protocol import codec, limits, model, versions
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
+from kvstore.redis import answers
+from kvstore.redis.database import STRING_BYTES_MAX
+from kvstore.redis.registry import COMMANDS
+from kvstore.state.access import NODE
+from kvstore.state.machine import SILENCE_MS
+from tests.kvstore.state.model import Call
+from tests.kvstore.state.node import StateNode
+
+ROOT = b"redis/"
+
+
+class Node(StateNode):
+    now_ms = 1_000_000
+
+    def run(self, *blocks: Block) -> list[bytes]:
+        """Run blocks as one request of a log entry, and return their answers."""
+        result = self.do(RunCommands(ROOT, blocks))
+        assert isinstance(result, CommandsResult), result
+        assert result.revision == self.machine.revision
+        return list(result.answers)
+
+    def look(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
+        """Run blocks as one read."""
+        result: Any = codec.decode_result(self.machine.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
+        assert isinstance(result, CommandsResult), result
+        return list(result.answers)
+
+
+def block(*commands: str, **more: Any) -> Block:
+    """Return a block of commands, whose words have spaces in between."""
+    return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **more)
+
+
+def revision_of(node: Node, key: bytes) -> int:
+    (record,) = node.read(model.Range(ROOT + b"0/" + key)).records
+    return int(record.mod_revision)
+
+
+def test_each_block_is_a_request_of_its_own() -> None:
+    node = Node()
+    replies = node.run(block("SET a 1", "INCR a", "NOPE"), block("GET a"), block("INCR a"))
+    assert replies[0].startswith(b"+OK\r\n:2\r\n-ERR unknown command 'NOPE'")
+    assert replies[1:] == [b"$1\r\n2\r\n", b":3\r\n"]
+    assert node.machine.revision == 2  # one for each block that has changed something
+    node.restart()
+    assert node.look(block("GET a")) == [b"$1\r\n3\r\n"]
+
+
+def test_replies_have_the_form_that_the_client_has_chosen() -> None:
+    node = Node()
+    assert node.run(Block(3, 2, ((b"HSET", b"h", b"f", b"v"), (b"HGETALL", b"h"), (b"GET", b"no")))) == [
+        b":1\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n$-1\r\n"
+    ]
+    assert node.look(block("SELECT 3", "HGETALL h", "GET no")) == [b"+OK\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n_\r\n"]
+
+
+def test_a_block_runs_only_if_its_watched_keys_are_unchanged() -> None:
+    node = Node()
+    node.run(block("SET a 1"))
+    watched = (WatchedKey(0, b"a", revision_of(node, b"a")), WatchedKey(0, b"b", 0))
+    assert node.run(block("SET c 1", watched=watched)) == [b"+OK\r\n"]
+    node.run(block("SET b 1"))
+    assert node.run(block("SET c 2", watched=watched)) == [answers.CHANGED]
+    assert node.look(block("GET c", watched=watched)) == [answers.CHANGED]
+    assert node.look(block("GET c")) == [b"$1\r\n1\r\n"]
+
+
+def test_a_watched_key_that_expires_has_changed() -> None:
+    node = Node()
+    node.run(block("SET a 1 PX 10"))
+    watched = (WatchedKey(0, b"a", revision_of(node, b"a")),)
+    node.now_ms += 10
+    assert node.run(block("SET b 1", watched=watched)) == [answers.CHANGED]
+    assert node.run(block("SET b 1", watched=(WatchedKey(0, b"a", 0),))) == [b"+OK\r\n"]
+
+
+def test_a_watched_key_may_not_come_and_go() -> None:
+    """A client that watches a missing key may have read it while it was there."""
+    node = Node()
+    node.run(block("SET other 1"))
+    watched = (WatchedKey(0, b"a", -node.machine.revision),)
+    assert node.run(block("SET b 1", watched=watched)) == [b"+OK\r\n"]
+    assert node.run(block("SET a 1"), block("SET b 2", watched=watched), block("DEL a")) == [
+        b"+OK\r\n",
+        answers.CHANGED,
+        b":1\r\n",
+    ]
+    assert node.look(block("GET b", watched=watched)) == [answers.CHANGED]
+    watched = (WatchedKey(0, b"a", -node.machine.revision),)
+    assert node.look(block("GET b", watched=watched)) == [b"$1\r\n1\r\n"]
+    assert node.run(block("SET a 1"), block("DEL a"), block("SET b 2", watched=watched))[2] == answers.CHANGED
+    node.restart()
+    assert node.look(block("GET b", watched=watched)) == [answers.CHANGED]
+
+
+def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
+    """The script began before the end of the key, and has read it later. Its commands would still find the key."""
+    node = Node()
+    began_ms = node.now_ms
+    node.run(block("SET a 5 PX 10"))
+    node.now_ms += 20
+    watched = (WatchedKey(0, b"a", 0),)
+    assert node.run(block("INCR a", watched=watched, at_ms=began_ms)) == [answers.CHANGED]
+    assert node.run(block("INCR a", watched=watched, at_ms=node.now_ms)) == [b":1\r\n"]
+
+
+def test_a_time_to_live_counts_from_the_moment_when_a_script_takes_effect() -> None:
+    """The node that the script has read from may be behind. A lock must not end early because of that."""
+    node = Node()
+    began_ms = node.now_ms - 5_000
+    node.run(block("SET a 1 PX 100", "SET b 1", "PEXPIRE b 100", "SET c 1", "EXPIRE c 0", "INCR c", at_ms=began_ms))
+    node.now_ms += 99
+    assert node.run(block("GET a", "GET b", "GET c")) == [b"$1\r\n1\r\n$1\r\n1\r\n$1\r\n1\r\n"]
+    node.now_ms += 1
+    assert node.run(block("GET a", "GET b", "GET c")) == [b"_\r\n_\r\n$1\r\n1\r\n"]
+
+
+def test_a_quiet_log_gets_regular_entries_with_the_time_while_commands_are_used() -> None:
+    """Otherwise a node that restarts would show expired keys again for as long as the log was quiet."""
+    node = Node()
+    node.run(block("SET a 1 PX 10"))
+    late_ms = node.now_ms + SILENCE_MS
+    assert not node.machine.stamp_due(late_ms)
+    node.look(block("GET b"))
+    assert node.machine.stamp_due(late_ms)
+    assert not node.machine.stamp_due(late_ms - 1)
+
+
+def test_a_watched_key_is_hidden_only_when_the_log_has_its_time() -> None:
+    node = Node()
+    node.run(block("SET a 1 PX 10"))
+    look = block("GET b", watched=(WatchedKey(0, b"a", 0),))
+    assert node.look(look, now_ms=node.now_ms + 10) == [answers.NEEDS_LOG]
+
+
+def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
+    node = Node()
+    node.run(block("SET a 1 PX 10"))
+    late = node.now_ms + 10
+    assert node.look(block("GET a"), now_ms=late - 1) == [b"$1\r\n1\r\n"]
+    assert node.look(block("GET a"), block("GET b"), now_ms=late) == [answers.NEEDS_LOG, b"_\r\n"]
+    node.now_ms = late
+    assert node.run(block("GET a")) == [b"_\r\n"]
+    assert node.look(block("GET a"), now_ms=late - 5) == [b"_\r\n"]  # this node's clock is behind
+
+
+def test_a_read_cannot_write() -> None:
+    node = Node()
+    (answer,) = node.look(block("GET a", "SET a 1"))
+    assert answer == answers.REFUSED + b"ERR SET writes, and this is a read"
+    assert node.look(block("EXISTS a")) == [b":0\r\n"]
+    assert node.machine.revision == 0
+
+
+def test_commands_of_a_script_do_again_what_they_did_before() -> None:
+    """A gateway has run the same commands with this time and seed, and has told its client what came out."""
+    chosen = set()
+    for _ in range(2):
+        node = Node()
+        node.run(block("SADD s " + " ".join(map(str, range(100)))))
+        node.now_ms += 5000  # the script has waited for a while
+        chosen.add(tuple(node.run(block("SPOP s", "SPOP s", "XADD x * f v", at_ms=1_000_007, seed=42))))
+    assert len(chosen) == 1
+    assert chosen.pop()[0].endswith(b"$9\r\n1000007-0\r\n")
+
+
+def test_replies_that_are_too_large_change_nothing() -> None:
+    node = Node()
+    value = "x" * 600_000
+    node.run(block(f"SET a {value}"), block(f"RPUSH l {value}"))
+    node.run(block(f"RPUSH l {value}"))
+    assert node.run(block("LPOP l 2")) == [answers.TOO_LARGE]
+    assert node.run(block("INCR n", "GET a", "GET a")) == [answers.TOO_LARGE]
+    assert node.look(block("MGET" + " a" * 1000)) == [answers.TOO_LARGE]
+    assert node.look(block("LLEN l"), block("EXISTS n")) == [b":2\r\n", b":0\r\n"]
+
+
+def test_blocks_that_find_no_room_in_the_result_are_sent_again() -> None:
+    node = Node()
+    node.run(block("SET a " + "x" * 600_000))
+    replies = node.run(block("GET a"), block("GET a"), block("INCR n"))
+    assert replies[2] == answers.AGAIN
+    assert node.look(block("EXISTS n")) == [b":0\r\n"]
+
+
+def test_a_block_may_not_touch_too_many_records() -> None:
+    node = Node()
+    for part in range(0, 30_000, 10_000):
+        node.run(block(*[f"SET {number} v" for number in range(part, part + 10_000)]))
+    (answer,) = node.run(block("FLUSHDB"))
+    assert answer.startswith(answers.REFUSED + b"ERR one request may delete or replace 25000 records")
+    assert node.look(block("DBSIZE")) == [b":30000\r\n"]
+
+
+def test_access_keys_count_for_each_block() -> None:
+    node = Node()
+    node.run(block("SET user:1 a", "SET order:1 b"))
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    anybody = SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",), write=(b"redis/0/user:1",))
+    node.apply(Call(anybody, actor=NODE))
+    denied = answers.REFUSED + b"NOPERM this user has no permissions to access one of the keys used as arguments"
+    replies = node.run(
+        block("SET user:1 c"),
+        block("SET user:2 c"),
+        block("GET order:1"),
+        block("KEYS *"),
+        block("MGET user:1 order:1"),
+    )
+    assert replies == [b"+OK\r\n", denied, denied, denied, denied]
+    assert node.look(block("GET user:2"), block("SCAN 0"), block("SELECT 1", "GET user:1")) == [
+        b"_\r\n",
+        denied,
+        denied,
+    ]
+    assert node.run(block("COPY user:1 user:1 DB 2 REPLACE"), block("PUBLISH c m")) == [denied, denied]
+
+
+def test_records_of_commands_and_of_others_live_side_by_side() -> None:
+    node = Node()
+    node.apply(Put(b"redis", b"1"), Put(b"redis0", b"2"))
+    node.run(block("SET a 1"))
+    assert node.run(block("KEYS *", "FLUSHALL")) == [b"*1\r\n$1\r\na\r\n+OK\r\n"]
+    assert node.keys() == [b"redis", b"redis0"]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        RunCommands(b"", (block("GET a"),)),
+        RunCommands(ROOT, (Block(16, 3, ((b"GET", b"a"),)),)),
+        RunCommands(ROOT, (Block(0, 4, ((b"GET", b"a"),)),)),
+        RunCommands(ROOT, (Block(0, 3, ((),)),)),
+        RunCommands(ROOT, (block("GET a", watched=(WatchedKey(-1, b"a", 0),)),)),
+        RunCommands(ROOT, (Block(0, 3, ((b"PING",),) * (model.COMMANDS_MAX + 1)),)),
+    ],
+)
+def test_a_malformed_request_is_refused(wrong: RunCommands) -> None:
+    with pytest.raises(Refused):
+        limits.check_mutation(wrong, 100)
+
+
+@pytest.mark.parametrize(
+    "junk", [b"", b"hello", codec.encode_request(Put(b"a", b"b")), b"\x95\x02\x93\x01\x02\x03\x00\x00\xc4\x00"]
+)
+def test_records_of_others_do_not_stop_a_node(junk: bytes) -> None:
+    """A client that may write `redis/` can put anything there, by the native protocol."""
+    node = Node()
+    node.apply(Put(ROOT + b"0/a", junk), Put(ROOT + b"*settings", junk))
+    for reply in (*node.look(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
+        assert reply.startswith(answers.REFUSED + b"ERR the records of a key are damaged"), reply
+    node.apply(model.Delete(ROOT, model.prefix_end(ROOT)))
+    assert node.run(block("INCR a")) == [b":1\r\n"]
+
+
+def test_a_key_that_others_have_deleted_leaves_nothing_to_do() -> None:
+    """The chores came back for its time again and again, and each time wrote to the log."""
+    node = Node()
+    node.run(block("SET a 1 PX 10"))
+    node.apply(model.Delete(ROOT + b"0/a"))
+    node.now_ms += 10
+    assert node.run(block("_EXPIRE")) == [b":1\r\n"]
+    assert node.run(block("_NEXT_CHORE")) == [b":-1\r\n"]
+    assert not node.keys()
+
+
+def test_the_largest_records_fit_into_the_reply_that_a_script_gets() -> None:
+    node = Node()
+    node.now_ms = 1_800_000_000_000  # the time and the revision are parts of the reply
+    node.run(*[block("INCR n")] * 100)
+    node.run(block("SET a " + "x" * STRING_BYTES_MAX + " EX 100"))
+    (reply,) = node.look(block("_RECORDS a"))
+    assert reply.startswith(b"*3\r\n:")
+
+
+def test_scripts_without_keys_need_no_right() -> None:
+    node = Node()
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",)), actor=NODE))
+    assert node.look(block("_RECORDS"))[0].startswith(b"*1\r\n:")
+    (reply,) = node.look(block("PING", watched=(WatchedKey(0, b"order:1", 0),)))
+    assert reply.startswith(answers.REFUSED + b"NOPERM")
+
+
+def test_an_entry_of_an_older_version_does_not_know_newer_commands() -> None:
+    """Replicas with the older program have answered so, and have changed nothing."""
+    node, request = Node(), RunCommands(ROOT, (block("setbit a 1 1", "EXISTS a"),))
+    assert node.do(request, version=5).answers == (
+        b"-ERR unknown command 'setbit', with args beginning with: 'a' '1' '1' \r\n:0\r\n",
+    )
+    assert versions.needed_by(request) == 6
+    assert node.do(request, version=6).answers == (b":0\r\n:1\r\n",)
+
+
+def test_each_new_command_has_a_version() -> None:
+    assert len(COMMANDS.keys() - versions.commands_after(5)) == 172, "add the command to kvstore/protocol/versions.py"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "SETRANGE k{} 1000000 x",
+        "SETBIT k{} 8000000 1",
+        "COPY large k{}",
+        "COPY large k{} DB 1",
+        "BITOP NOT k large",
+        "INCRBYFLOAT large 1",
+    ],
+)
+def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command: str) -> None:
+    node = Node()
+    node.run(block("SETRANGE large 1000000 x"))
+    (answer,) = node.run(block(*[command.format(number) for number in range(300)]))
+    assert answer.startswith(answers.REFUSED + b"ERR this needs too much time or memory")
+    assert node.machine.revision == 1
+
+
+def test_an_access_key_for_some_redis_keys_cannot_forge_their_records() -> None:
+    """With the record of another key, it could read and change the members of that key."""
+    node = Node()
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    own = (b"redis/0/user:", b"own/")
+    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    put = Put(b"redis/0/user:1", b"made up")
+    for request in (put, model.Txn(failure=(put,)), RunCommands(b"redis/0/user:", (block("SET a 1"),))):
+        assert node.do(request).code == "access_denied"
+    node.apply(Put(b"own/1", b""), RunCommands(ROOT, (block("SET user:2 1"),)))
+    node.do(put, version=5)
+    assert node.machine.revision == 3
+
+
+def test_version_5_copies_a_forged_empty_key_as_it_always_did() -> None:
+    node = Node()
+    node.apply(Put(ROOT + b"0/a", b"\x92\x02\x80"))
+    node.do(RunCommands(ROOT, (block("COPY a a DB 1"),)), version=5)
+    assert node.keys() == [ROOT + b"1/a"]

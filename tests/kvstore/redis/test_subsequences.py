@@ -1,0 +1,31 @@
+"""LCS chooses the same subsequence as a real Redis server."""
+
+from __future__ import annotations
+
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.fakes import Store
+from tests.kvstore.redis.real import needs_redis
+
+WORDS = {"key": "a|b|a|b|missing|list", "option": "||IDX|idx|LEN|WITHMATCHLEN|MINMATCHLEN 2|MINMATCHLEN -1"}
+
+
+@needs_redis
+def test_random_strings(tmp_path: Path) -> None:
+    chance = Random(1)
+    with both(tmp_path) as stores:
+        stores.run(b"LPUSH", b"list", b"1")
+        for args in islice(random_commands(chance, ["LCS key key option option option"], WORDS), 1_000):
+            stores.run(b"SET", chance.choice((b"a", b"b")), bytes(chance.choices(b"\0ab\xff", k=chance.randrange(40))))
+            stores.run(*args)
+
+
+def test_long_strings_are_refused() -> None:
+    replies = Store().run(
+        [b"MSET", b"a", b"kettle", b"b", b"bottles", b"c", bytes(12_000)], b"LCS a b".split(), b"LCS c c".split()
+    )
+    assert replies[1] == b"$4\r\nttle\r\n"
+    assert replies[2].startswith(b"-ERR Insufficient memory")

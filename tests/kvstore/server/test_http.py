@@ -1,0 +1,150 @@
+"""The limits of the http door: the number of connections, and how long each may take. Uses loopback, and a fake node
+that only says whether it is alive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import cast
+
+import pytest
+import pytest_asyncio
+
+from kvstore.server import http as http_module
+from kvstore.server.http import HttpDoor
+from kvstore.server.metrics import Observed
+from kvstore.system.env import system_environment
+from tests.kvstore.server.fakes import RecordingLog
+from tests.patience import PATIENCE_S
+
+LIVEZ = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
+OK_BYTES = b"ok\n"
+
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class Door(HttpDoor):
+    """A door with clients, whose connections are closed after the test."""
+
+    def __init__(self) -> None:
+        super().__init__(system_environment(asyncio.get_running_loop()), cast(Observed, None), RecordingLog())
+        self.callers: list[asyncio.StreamWriter] = []
+
+    async def call(self) -> Stream:
+        host, _, port = self.address.rpartition(":")
+        stream = await asyncio.open_connection(host, int(port))
+        self.callers.append(stream[1])
+        return stream
+
+
+@pytest_asyncio.fixture
+async def door() -> AsyncIterator[Door]:
+    door = Door()
+    await door.start("127.0.0.1:0")
+    yield door
+    await door.stop()
+    assert not door._connections
+    for writer in door.callers:
+        writer.transport.abort()
+    await asyncio.sleep(0)
+
+
+@pytest.fixture(autouse=True)
+def no_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_module, "registry_of", lambda _node: None)
+    monkeypatch.setattr(http_module, "generate_latest", lambda _registry: bytes(1024 * 1024))
+
+
+async def livez(stream: Stream) -> bool:
+    """Return True if the request is answered, False if the connection is closed."""
+    reader, writer = stream
+    writer.write(LIVEZ)
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            return (await reader.readuntil(OK_BYTES)).startswith(b"HTTP/1.1 200")
+    except (asyncio.IncompleteReadError, ConnectionError):
+        return False
+
+
+async def closed(stream: Stream) -> None:
+    """Wait until the door has closed it."""
+    async with asyncio.timeout(PATIENCE_S):
+        try:
+            while await stream[0].read(1024 * 1024):
+                pass
+        except ConnectionError:
+            return
+
+
+async def test_a_connection_that_sends_no_request_in_time_is_closed(
+    door: Door, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_module, "HEADERS_S", 0.3)
+    silent, slow, good = await door.call(), await door.call(), await door.call()
+    assert await livez(good)
+
+    async def drip() -> None:
+        slow[1].write(b"GET /livez HTTP/1.1\r\n")
+        while True:
+            slow[1].write(b"X: y\r\n")
+            await asyncio.sleep(0.02)
+
+    dripping = asyncio.ensure_future(drip())
+    await asyncio.gather(closed(silent), closed(slow))
+    dripping.cancel()
+    assert await livez(good), "after an answer, a client may wait before it asks again"
+
+
+async def test_a_connection_with_a_slow_next_request_is_closed(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_module, "KEEP_ALIVE_S", 0.3)
+    idle, slow = await door.call(), await door.call()
+    assert await livez(idle)
+    assert await livez(slow)
+    slow[1].write(b"GET /livez HTTP/1.1\r\n")
+    await asyncio.gather(closed(idle), closed(slow))
+
+
+async def test_beyond_the_limit_the_quietest_connection_is_closed(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_module, "CONNECTIONS_MAX", 3)
+    streams = [await door.call() for _ in range(3)]
+    for stream in streams:
+        assert await livez(stream)
+    assert await livez(streams[0])
+    newest = await door.call()
+    assert await livez(newest)
+    await closed(streams[1])
+    assert len(door._connections) == 3
+    for stream in (streams[0], streams[2], newest):
+        assert await livez(stream)
+    # A flood of connections is also limited, so health checks still get through.
+    for _ in range(50):
+        await door.call()
+    assert await livez(await door.call())
+    assert len(door._connections) == 3
+
+
+async def test_a_connection_that_reads_no_answers_is_closed(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_module, "STUCK_S", 0.3)
+    greedy, good = await door.call(), await door.call()
+    greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
+    greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
+    async with asyncio.timeout(PATIENCE_S):
+        while len(door._connections) > 1:
+            assert await livez(good)
+            await asyncio.sleep(0.01)
+    assert await livez(good)
+
+
+async def test_a_stop_ends_all_connections(door: Door) -> None:
+    silent, idle, greedy = await door.call(), await door.call(), await door.call()
+    assert await livez(idle)
+    greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
+    greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
+    async with asyncio.timeout(PATIENCE_S):
+        while not any(connection.writing_paused for connection in door._connections):
+            await asyncio.sleep(0.01)
+        await door.stop()
+    assert not door._connections
+    greedy[1].transport.resume_reading()  # type: ignore[attr-defined]
+    for stream in (silent, idle, greedy):
+        await closed(stream)

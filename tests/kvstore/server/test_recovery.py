@@ -1,0 +1,313 @@
+"""Failures that pass by themselves, and how a node recovers: `shortage`, `raft.storage_failure`, `server.recovery`."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from kvstore.protocol.errors import InternalError, KvError, StartupError
+from kvstore.raft.log import wal
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.storage_failure import ROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_room
+from kvstore.server.identity import read_meta
+from kvstore.server.recovery import LOOK_MAX_S, LOOK_S, SOON_S, Recovery
+from kvstore.system.env import LoopScheduler
+from kvstore.system.shortage import errno_in, lacked_by
+from tests.fakes.files import FaultyFiles
+from tests.fakes.network import run
+from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.fixtures import Lines
+from tests.kvstore.server.fakes import World, virtual_environment
+
+# --- failures that pass -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        *(OSError(number, "") for number in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)),
+        *(OSError(number, "") for number in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)),
+        MemoryError(),
+        RuntimeError("can't start new thread"),
+    ],
+)
+def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) -> None:
+    assert lacked_by(error)
+    failure = StorageFailure(error)
+    assert failure.lacks
+    assert failure.code == "storage_failed"
+    assert "goes on by itself" in failure.message
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EIO, ""), OSError(errno.EROFS, ""), RuntimeError("a bug"), OSError()])
+def test_all_other_failures_need_an_operator(error: Exception) -> None:
+    assert not lacked_by(error)
+    assert not StorageFailure(error).lacks
+    assert "restart the node" in StorageFailure(error).message
+
+
+def test_the_error_number_is_found_in_the_text_of_a_library() -> None:
+    told = "IO error: While open a file for appending: /data/state/state-0/000012.sst"
+    assert errno_in(f"{told}: Too many open files") == errno.EMFILE
+    assert errno_in(f"{told}: No space left on device") == errno.ENOSPC
+    assert errno_in(f"{told}: Input/output error") == errno.EIO
+
+
+async def test_a_node_that_cannot_start_its_threads_fails_at_its_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node starts all its threads first, so that it does not fail later in the middle of its work."""
+    start, left = threading.Thread.start, [2]
+
+    def starting(thread: threading.Thread) -> None:
+        left[0] -= 1
+        if left[0] < 0:
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", starting)
+    with pytest.raises(StartupError, match="no more threads"):
+        LoopScheduler(asyncio.get_running_loop())
+    assert left == [-1]
+
+
+# --- is there enough again? -------------------------------------------------------------------------------------------
+
+
+class CountingFiles(FaultyFiles):
+    """Files of which only a limited number can be open at once."""
+
+    descriptors_max = 1000
+    opened = 0
+
+    def open(self, path: str, create: bool = False) -> Any:
+        if self.opened >= self.descriptors_max:
+            raise OSError(errno.EMFILE, "Too many open files", path)
+        file = super().open(path, create)
+        self.opened += 1
+        close = file.close
+
+        class Counted:
+            def __getattr__(self, name: str) -> Any:
+                return getattr(file, name)
+
+            def close(_self) -> None:  # noqa: N805
+                self.opened -= 1
+                close()
+
+        return Counted()
+
+
+def test_the_check_for_free_resources_needs_a_reserve_and_cleans_up() -> None:
+    files = CountingFiles()
+    files.make_dirs("/data/state")
+    check_room(files, "/data")
+    for capacity_bytes, descriptors_max, number in (
+        (ROOM_BYTES - 1, 1000, errno.ENOSPC),
+        (None, SPARE_DESCRIPTORS, errno.EMFILE),
+    ):
+        files.capacity_bytes, files.descriptors_max = capacity_bytes, descriptors_max
+        with pytest.raises(OSError) as caught:
+            check_room(files, "/data")
+        assert caught.value.errno == number
+        assert files.opened == 0
+        assert files.list_dir("/data/state") == []
+
+
+def test_only_a_node_that_lacked_disk_space_waits_for_space() -> None:
+    """A node that stopped for another reason had worked with the present free space, and can go on with it."""
+    files = CountingFiles(capacity_bytes=1)
+    files.make_dirs("/data/state")
+    check_room(files, "/data", StorageFailure(OSError(errno.EMFILE, "")).room_bytes)
+    with pytest.raises(OSError, match="No space"):
+        check_room(files, "/data", StorageFailure(OSError(errno.ENOSPC, "")).room_bytes)
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), MemoryError()])
+def test_a_log_that_cannot_be_read_because_of_a_shortage_is_not_damaged(
+    error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = CountingFiles()
+    Wal.open(files, "/data/wal", node_id="a").close()
+
+    def lacking(*_: object) -> None:
+        raise error
+
+    for name in ("read", "sync_dir"):
+        with monkeypatch.context() as patched:
+            patched.setattr(files, name, lacking)
+            with pytest.raises(type(error)):
+                Wal.open(files, "/data/wal", node_id="a")
+        assert files.opened == 0
+    Wal.open(files, "/data/wal", node_id="a").close()
+
+
+def test_meta_that_cannot_be_read_because_of_a_shortage_is_not_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+    def lacking(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    files = CountingFiles()
+    monkeypatch.setattr(files, "read", lacking)
+    with pytest.raises(StartupError, match="free some file descriptors") as caught:
+        read_meta(files, "/data")
+    assert caught.value.code == "startup_failed"
+
+
+@pytest.mark.parametrize("record", range(1, 4))
+def test_a_turn_that_ran_out_of_memory_leaves_a_log_that_can_be_read(
+    record: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = Cluster("a")
+    [node] = cluster.start("a")
+    cluster.commit("before")
+    encode, left = wal.encode_record_header, [record]
+
+    def encode_until_memory_ends(*arguments: Any) -> bytes:
+        left[0] -= 1
+        if left[0] == 0:
+            raise MemoryError
+        return encode(*arguments)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(wal, "encode_record_header", encode_until_memory_ends)
+        for number in range(record):
+            cluster.propose(node, number)
+        cluster.until(lambda: node.failure is not None)
+    run(node.stop())
+    cluster.start("a")
+    cluster.commit("after")
+    payloads = cluster.machine("a").payloads
+    assert (payloads[0], payloads[-1]) == (b"before", b"after")
+
+
+# --- coming back ------------------------------------------------------------------------------------------------------
+
+
+class Setup:
+    """A recovery. `lacks` and `refuses` decide how its `look` and `reopen` end."""
+
+    def __init__(self) -> None:
+        self.world = World()
+        self.lacks: Exception | None = None
+        self.refuses: Exception | None = None
+        self.looks = self.reopened = 0
+        self.given_up: list[KvError] = []
+        env = virtual_environment(self.world)
+        self.recovery = Recovery(env, Lines(), self._look, self._reopen, self.given_up.append)
+
+    def _look(self) -> None:
+        self.looks += 1
+        if self.lacks is not None:
+            raise self.lacks
+
+    async def _reopen(self) -> None:
+        if self.refuses is not None:
+            raise self.refuses
+        self.reopened += 1
+
+    async def advance(self, seconds: float) -> None:
+        self.world.advance(seconds)
+        for _ in range(3):  # for the task that reopens the data
+            await asyncio.sleep(0)
+
+
+FULL = OSError(errno.ENOSPC, "No space left on device")
+
+
+async def test_a_recovery_waits_for_resources_and_then_opens_the_data_once() -> None:
+    setup = Setup()
+    setup.lacks = FULL
+    setup.recovery.begin()
+    for _ in range(10):
+        await setup.advance(LOOK_S)
+    assert (setup.looks, setup.reopened) == (10, 0)
+    setup.lacks = None
+    await setup.advance(LOOK_S)
+    await setup.advance(100 * LOOK_S)
+    assert (setup.looks, setup.reopened) == (11, 1)
+
+
+async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
+    setup = Setup()
+    waits = []
+    for _ in range(5):
+        setup.recovery.begin()
+        before, began_s = setup.reopened, setup.world.now_s
+        while setup.reopened == before:
+            await setup.advance(0.5)
+        waits.append(setup.world.now_s - began_s)
+    assert waits == [LOOK_S, 2 * LOOK_S, LOOK_MAX_S, LOOK_MAX_S, LOOK_MAX_S]
+    await setup.advance(SOON_S)
+    setup.recovery.begin()
+    await setup.advance(LOOK_S)
+    assert setup.reopened == 6
+
+
+@pytest.mark.parametrize(
+    "error",
+    [FULL, StartupError("taken", code="address_in_use"), StartupError("cannot listen for peers on n1:1: no such name")],
+)
+async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error: Exception) -> None:
+    setup = Setup()
+    setup.refuses = error
+    setup.recovery.begin()
+    await setup.advance(LOOK_S)
+    assert (setup.looks, setup.reopened, setup.given_up) == (1, 0, [])
+    setup.refuses = None
+    await setup.advance(LOOK_S)
+    assert (setup.looks, setup.reopened, setup.given_up) == (2, 1, [])
+
+
+@pytest.mark.parametrize(
+    ("error", "told"),
+    [
+        (StartupError("the log is damaged", code="wal_damaged"), StartupError),
+        (OSError(errno.EIO, "Input/output error"), StartupError),
+        (ValueError("a bug"), InternalError),
+    ],
+)
+async def test_a_lasting_failure_is_reported_and_not_retried(error: Exception, told: type[KvError]) -> None:
+    setup = Setup()
+    setup.refuses = error
+    setup.recovery.begin()
+    await setup.advance(LOOK_S)
+    await setup.advance(100 * LOOK_S)
+    assert setup.looks == 1
+    assert [type(one) for one in setup.given_up] == [told]
+
+
+@pytest.mark.parametrize("steps", [[], [LOOK_S]])
+async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> None:
+    setup = Setup()
+    setup.lacks = FULL
+    setup.recovery.begin()
+    for step in steps:
+        await setup.advance(step)
+    await setup.recovery.stop()
+    setup.lacks = None
+    await setup.advance(100 * LOOK_S)
+    assert setup.reopened == 0
+
+
+async def test_a_stop_waits_for_the_data_that_is_being_opened() -> None:
+    setup = Setup()
+    release: Callable[[], None]
+    opened = asyncio.Event()
+    release = opened.set
+
+    async def slowly() -> None:
+        await opened.wait()
+        setup.reopened += 1
+
+    setup.recovery._reopen = slowly
+    setup.recovery.begin()
+    await setup.advance(LOOK_S)
+    stopping = asyncio.ensure_future(setup.recovery.stop())
+    await asyncio.sleep(0)
+    assert not stopping.done()
+    release()
+    await stopping
+    assert setup.reopened == 1

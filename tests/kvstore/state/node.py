@@ -1,0 +1,49 @@
+"""A state machine for tests, on a disk in memory."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvstore.protocol import codec, versions
+from kvstore.protocol.model import Range, Read
+from kvstore.state.machine import DATA, Machine
+from tests.fakes.storage import MemoryDisk
+from tests.kvstore.state.model import decoded, entry
+
+
+class StateNode:
+    """Applies entries, one after the other. `now_ms` is the log time of all entries for which the test gives none."""
+
+    now_ms = 0
+
+    def __init__(self) -> None:
+        self.disk = MemoryDisk()
+        self.machine = Machine(self.disk.open, "state")
+
+    def raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
+        """Apply an entry with these requests, and return the encoded results."""
+        payload = entry(self.now_ms if at_ms is None else at_ms, calls, version)
+        return self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload)
+
+    def apply(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[Any]:
+        return decoded(self.raw(*calls, at_ms=at_ms, version=version))
+
+    def do(self, request: Any, *, at_ms: int | None = None, version: int = versions.VERSION) -> Any:
+        return self.apply(request, at_ms=at_ms, version=version)[0]
+
+    def read(self, request: Read, at_ms: int = 0) -> Any:
+        return codec.decode_result(self.machine.read(request, at_ms))
+
+    def keys(self) -> list[bytes]:
+        return [record.key for record in self.read(Range(b"", b"")).records]
+
+    def value(self, key: bytes) -> bytes | None:
+        records = self.read(Range(key)).records
+        return records[0].value if records else None
+
+    def restart(self) -> None:
+        """Close the machine and open it again. Its state must be the same."""
+        digest = self.machine.digest()
+        self.machine.close()
+        self.machine = Machine(self.disk.open, "state")
+        assert self.machine.digest() == digest

@@ -1,0 +1,116 @@
+"""The promises of leases: one test suite for the embedded store and for a real cluster (see `client_suite.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvstore import Add, Client, Put
+from tests.cluster.harness import until
+from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, refused
+from tests.patience import PATIENCE_S
+
+# The shortest allowed time to live, and how late the end may come: the leader looks once a
+# second, and then proposes it.
+TTL_S, LATE_S = 1.0, 3.0
+
+
+class LeaseSuite(ClientSuite):
+    async def test_a_record_is_deleted_when_its_lease_ends(self, kv: Client, p: bytes) -> None:
+        lease = (await kv.grant_lease(60.0)).lease
+        await kv.put(p + b"a", b"1", lease=lease)
+        await kv.txn(success=[Put(p + b"b", b"2", lease=lease), Put(p + b"c", b"3")])
+        status = await kv.lease_status(lease, keys=True)
+        assert status.keys == (p + b"a", p + b"b")
+        assert (status.key_count, status.ttl_ms) == (2, 60_000)
+        assert 50_000 < status.remaining_ms <= 60_000
+        assert (await kv.revoke_lease(lease)).count == 2
+        assert [record.key async for record in kv.scan(prefix=p)] == [p + b"c"]
+
+    async def test_an_addition_keeps_the_lease_of_the_record(self, kv: Client, p: bytes) -> None:
+        """It does not matter whether the addition is in the transaction that puts the record, in
+        a later one, or alone."""
+        lease = (await kv.grant_lease(60.0)).lease
+        async with kv.transaction() as txn:
+            txn.put(p + b"n", b"1", lease=lease)
+            txn.add(p + b"n", 1)
+        async with kv.transaction() as txn:
+            txn.add(p + b"n", 1)
+            seen = await txn.get(p + b"n")
+            assert seen is not None
+            assert (seen.value, seen.lease) == (b"3", lease)
+            assert [record.lease for record in (await txn.range(prefix=p)).records] == [lease]
+        await kv.txn(success=[Add(p + b"n", 1)])
+        await kv.add(p + b"n", 1)
+        kept = await kv.get(p + b"n")
+        assert kept is not None
+        assert (kept.value, kept.lease) == (b"5", lease)
+        assert (await kv.revoke_lease(lease)).count == 1
+        assert await kv.get(p + b"n") is None
+
+    async def test_a_lease_without_keep_alives_ends_after_its_time(self, kv: Client, p: bytes) -> None:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        lease = (await kv.grant_lease(TTL_S)).lease
+        await kv.put(p + b"a", b"1", lease=lease)
+
+        async def is_gone() -> bool:
+            return await kv.get(p + b"a") is None
+
+        await until(is_gone, TTL_S + LATE_S, "the records are gone")
+        assert loop.time() - began_s >= TTL_S / 1.01
+        async with refused("lease_not_found"):
+            await kv.lease_status(lease)
+
+    async def test_async_with_keeps_a_lease_alive_and_revokes_it(self, kv: Client, p: bytes) -> None:
+        async with kv.lease(TTL_S) as lease:
+            await kv.put(p + b"a", b"1", lease=lease.id)
+            assert 0.0 < lease.valid_for_s <= TTL_S
+            await asyncio.sleep(2.5 * TTL_S)
+            assert not lease.lost
+            assert await kv.get(p + b"a") is not None
+        assert lease.lost
+        assert await kv.get(p + b"a") is None
+
+    async def test_async_with_notices_that_its_lease_has_ended(self, kv: Client, kv_factory: KvFactory) -> None:
+        lost = asyncio.Event()
+        async with kv.lease(TTL_S, on_lost=lost.set) as lease:
+            await (await kv_factory()).revoke_lease(lease.id)
+            await asyncio.wait_for(lost.wait(), PATIENCE_S)
+            assert lease.lost
+
+    async def test_chosen_lease_ids_and_the_list_of_leases(self, kv: Client) -> None:
+        granted = (await kv.grant_lease(60.0)).lease
+        own = granted ^ 1 << 40
+        assert (await kv.grant_lease(60.0, lease=own)).lease == own
+        async with refused("lease_exists"):
+            await kv.grant_lease(60.0, lease=own)
+        listed = [lease async for lease in kv.leases()]
+        assert {granted, own} <= set(listed)
+        assert listed == sorted(listed)
+        assert (await kv.keep_lease(own)).ttl_ms == 60_000
+        for lease in (granted, own):
+            await kv.revoke_lease(lease)
+        async with refused("lease_not_found"):
+            await kv.keep_lease(own)
+
+    async def test_invalid_leases_are_refused(self, kv: Client) -> None:
+        for ttl_s in (0.0, 0.999, 1e12, float("nan")):
+            with pytest.raises(ValueError, match="must live at least"):
+                await kv.grant_lease(ttl_s)
+            with pytest.raises(ValueError, match="must live at least"):
+                kv.lease(ttl_s)
+        async with refused("lease_not_found"):
+            await kv.put(b"a", b"1", lease=12345)
+        async with refused("invalid_request"):
+            await kv.put(b"a", b"1", lease=-1)
+        with pytest.raises(TypeError):
+            await kv.keep_lease("7")  # type: ignore[arg-type]
+        for ttl in ("3", None, True, b"3"):
+            with pytest.raises(TypeError, match="ttl_s must be a number"):
+                await kv.grant_lease(ttl)  # type: ignore[arg-type]
+            with pytest.raises(TypeError, match="ttl_s must be a number"):
+                kv.lease(ttl)  # type: ignore[arg-type]
+        with pytest.raises(TypeError, match="timeout must be a number, not str"):
+            await kv.keep_lease(7, timeout="5")  # type: ignore[arg-type]

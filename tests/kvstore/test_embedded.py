@@ -1,0 +1,227 @@
+"""`open_embedded`: the client suite on a complete node in this process, and the special
+behaviour of embedded stores."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import textwrap
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import Client, OutcomeUnknown, StartupError, Unavailable
+from kvstore.embedded import EmbeddedClient, EmbeddedConnector
+from kvstore.system.env import Files, SystemFiles
+from tests.cluster.faulty_main import FullFiles
+from tests.kvstore.suites.client_suite import KvFactory
+from tests.kvstore.suites.lease_suite import LeaseSuite
+from tests.kvstore.suites.lock_suite import LockSuite
+from tests.kvstore.suites.watch_suite import WatchSuite
+from tests.patience import PATIENCE_S
+
+ROOT = Path(__file__).parents[2]
+
+
+class TestOnAnEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
+    @pytest.fixture
+    async def kv_factory(self, tmp_path: Path) -> AsyncIterator[KvFactory]:
+        store = kvstore.open_embedded(tmp_path / "data")
+        assert isinstance(store, EmbeddedClient)
+        clients: list[Client] = []
+
+        async def factory() -> Client:
+            if not clients:
+                clients.append(store)
+            else:
+                clients.append(await Client(("embedded",), connector=EmbeddedConnector(store._connector_here.node)))
+            return clients[-1]
+
+        async with store:
+            yield factory
+            for client in clients[1:]:
+                await client.close()
+
+
+async def test_acknowledged_writes_are_there_after_reopening(tmp_path: Path) -> None:
+    cluster_ids = set()
+    for number in range(3):
+        async with kvstore.open_embedded(tmp_path) as kv:
+            assert (await kv.add(b"opened", 1)).value == number + 1
+            cluster_ids.add((await kv.status()).cluster_id)
+    assert len(cluster_ids) == 1
+
+
+async def test_a_store_whose_log_is_gone_is_refused_and_not_opened_empty(tmp_path: Path) -> None:
+    async with kvstore.open_embedded(tmp_path) as kv:
+        await kv.put(b"a", b"acknowledged")
+    shutil.move(tmp_path / "wal", tmp_path / "elsewhere")
+    for _ in range(2):
+        with pytest.raises(StartupError) as caught:
+            await kvstore.open_embedded(tmp_path)
+        assert caught.value.code == "wal_damaged"
+    shutil.move(tmp_path / "elsewhere", tmp_path / "wal")
+    async with kvstore.open_embedded(tmp_path) as kv:
+        assert await kv.get(b"a") is not None
+
+
+async def test_a_store_whose_creation_was_interrupted_can_be_opened(tmp_path: Path) -> None:
+    """Without META, the store has never served a request. Its log is kept all the same."""
+    async with kvstore.open_embedded(tmp_path) as kv:
+        await kv.put(b"a", b"")
+    (tmp_path / "META").unlink()
+    async with kvstore.open_embedded(tmp_path) as kv:
+        assert await kv.get(b"a") is not None
+
+
+async def test_only_one_process_can_open_a_store(tmp_path: Path) -> None:
+    async with kvstore.open_embedded(tmp_path):
+        with pytest.raises(StartupError) as caught:
+            await kvstore.open_embedded(tmp_path)
+        assert caught.value.code == "data_dir_in_use"
+        assert "this process has already opened" in caught.value.message
+        (tmp_path / "link").symlink_to(tmp_path)
+        with pytest.raises(StartupError, match="this process has already opened"):
+            await kvstore.open_embedded(tmp_path / "link")
+        (tmp_path / "link").unlink()
+    async with kvstore.open_embedded(tmp_path) as kv:
+        await kv.put(b"a", b"")
+
+
+async def test_the_error_about_a_store_in_use_suggests_a_cluster(tmp_path: Path) -> None:
+    release = SystemFiles().lock(str(tmp_path / "LOCK"))
+    assert release is not None
+    with pytest.raises(StartupError, match="run a cluster") as caught:
+        await kvstore.open_embedded(tmp_path)
+    assert caught.value.code == "data_dir_in_use"
+    release()
+    async with kvstore.open_embedded(tmp_path) as kv:
+        await kv.put(b"a", b"")
+
+
+async def test_using_a_store_that_is_not_open_raises(tmp_path: Path) -> None:
+    store = kvstore.open_embedded(tmp_path)
+    with pytest.raises(Unavailable) as caught:
+        await store.get(b"a")
+    assert caught.value.code == "closed"
+    assert "async with" in caught.value.message
+    async with store:
+        await store.put(b"a", b"")
+    with pytest.raises(Unavailable) as caught:
+        await store.get(b"a")
+    assert caught.value.code == "closed"
+    await store.close()
+
+
+async def test_a_full_disk_is_named_by_every_write_after_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This includes the first write of a later client, which has no session and cannot open one."""
+    flag = tmp_path / "full"
+
+    def full_files(store: EmbeddedClient) -> Files:
+        return FullFiles(flag)
+
+    monkeypatch.setattr(EmbeddedClient, "_make_files", full_files)
+    store = kvstore.open_embedded(tmp_path / "data")
+    assert isinstance(store, EmbeddedClient)
+    async with store:
+        await store.put(b"a", b"1")
+        flag.touch()
+        with pytest.raises(OutcomeUnknown, match="No space left"):
+            await store.put(b"a", b"2", timeout=0.3)
+        fresh = Client(("embedded",), connector=EmbeddedConnector(store._connector_here.node))
+        async with fresh:
+            for kv in (store, fresh, store, fresh):
+                with pytest.raises(Unavailable, match=r"No space left.*Free some, and it goes on by itself") as caught:
+                    await kv.put(b"a", b"3", timeout=0.3)
+                assert caught.value.code == "storage_failed"
+            record = await fresh.get(b"a", level="local")
+            assert record is not None
+            assert record.value == b"1"
+            flag.unlink()
+            for kv in (store, fresh):
+                await kv.add(b"n", 1, timeout=PATIENCE_S)
+            record = await store.get(b"n")
+            assert record is not None
+            assert record.value == b"2"
+
+
+async def test_a_watch_goes_on_after_a_full_disk_and_misses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flag = tmp_path / "full"
+    monkeypatch.setattr(EmbeddedClient, "_make_files", lambda _store: FullFiles(flag))
+    async with kvstore.open_embedded(tmp_path / "data") as store, store.watch(b"n") as events:
+        await store.add(b"n", 1)
+        flag.touch()
+        with pytest.raises((OutcomeUnknown, Unavailable)):
+            await store.put(b"k", b"v", timeout=0.3)
+        flag.unlink()
+        await store.add(b"n", 1, timeout=PATIENCE_S)
+        async with asyncio.timeout(PATIENCE_S):
+            seen = [(await anext(events)).record for _ in range(2)]
+        assert [record and record.value for record in seen] == [b"1", b"2"]
+
+
+async def test_a_store_that_could_not_be_opened_can_be_opened_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By the same process, because the failed attempt has closed everything that it had opened."""
+    flag = tmp_path / "full"
+    monkeypatch.setattr(EmbeddedClient, "_make_files", lambda _store: FullFiles(flag))
+    flag.touch()
+    with pytest.raises(StartupError, match="No space left"):
+        await kvstore.open_embedded(tmp_path / "data")
+    flag.unlink()
+    async with kvstore.open_embedded(tmp_path / "data") as store:
+        await store.put(b"k", b"v")
+
+
+def test_opening_a_store_while_the_program_ends_raises(tmp_path: Path) -> None:
+    """In the past, a first call from `atexit` raised a RuntimeError of the standard library."""
+    program = textwrap.dedent(
+        """
+        import atexit, kvstore
+
+        def last_words(kv):
+            try:
+                print(kv.put(b"a", b"").revision)
+            except kvstore.KvError as error:
+                print(error)
+
+        for name in ("opened", "not"):
+            kv = kvstore.open_embedded_sync(name)
+            atexit.register(last_words, kv)
+            if name == "opened":
+                kv.get(b"a")
+        """
+    )
+    ran = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
+    )  # fmt: skip
+    assert ran.stderr == ""
+    refused, revision = ran.stdout.splitlines()
+    assert "open it earlier" in refused
+    assert revision == "1"
+
+
+async def test_blocking_code_with_an_asyncio_client_is_told_what_to_write(tmp_path: Path) -> None:
+    async with kvstore.open_embedded(tmp_path / "data") as kv:
+        for block in (kv.lock("a"), kv.lease(5), kv.transaction(), kv.watch(b"a")):
+            with pytest.raises(TypeError, match="write `async with`"), block:  # type: ignore[attr-defined]
+                pass
+        with pytest.raises(TypeError, match="write `async def`"):
+            await kv.run_transaction(lambda txn: txn.put(b"a", b"1"))  # type: ignore[arg-type, return-value]
+        assert await kv.get(b"a") is None
+
+
+async def test_a_condition_or_operation_without_a_list_is_told_what_to_write(tmp_path: Path) -> None:
+    async with kvstore.open_embedded(tmp_path / "data") as kv:
+        for arguments in ({"compare": kvstore.absent(b"a")}, {"success": kvstore.Delete(b"a")}):
+            with pytest.raises(TypeError, match="need lists"):
+                await kv.txn(**arguments)  # type: ignore[arg-type]

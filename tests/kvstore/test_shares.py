@@ -1,0 +1,205 @@
+"""One access key cannot use up a pool of a node: others still get some of it, and admins have a reserve."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from msgspec import Raw
+
+from kvstore.protocol import codec, model
+from kvstore.protocol.model import GrantLease, OpenSession, Put, Range, RemoveAccess
+from kvstore.server import native, reads, screening, watch
+from kvstore.server.long_reads import Job, LongReads
+from kvstore.shares import ADMINS, Usage
+from kvstore.state import leases, sessions
+from kvstore.state.access import NODE
+from kvstore.work import SLICE_US, pace
+from tests.kvstore.server import test_native
+from tests.kvstore.server.fakes import World, virtual_environment
+from tests.kvstore.server.test_access import ALL, served
+from tests.kvstore.server.watch_hub_setup import Asker
+from tests.kvstore.state.model import Call, code_of
+from tests.kvstore.state.test_access import Setup
+from tests.patience import until
+
+
+def test_each_caller_leaves_as_much_as_it_takes() -> None:
+    usage, taken = Usage(), []
+    for caller in ("first", "second", "third", ADMINS):
+        before = usage.total
+        while usage.allows(1600, caller):
+            usage.add(caller)
+        taken.append(usage.total - before)
+    assert taken == [700, 350, 175, 375]
+    assert [Usage().allows(1600, "first", at_once) for at_once in (700, 701)] == [True, False]
+
+
+# --- the pools of the state -------------------------------------------------------------------------------------------
+
+
+def granted(node: Setup, request: Any, actor: int, times: int = 20) -> int:
+    return sum(not code_of(node.sent(request, actor)) for _ in range(times))
+
+
+@pytest.mark.parametrize("asked", [OpenSession(), GrantLease(3_600_000)])
+def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pytest.MonkeyPatch, asked: Any) -> None:
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
+    monkeypatch.setattr(leases, "LEASES_MAX", 16)
+    node = Setup()
+    node.sent(model.RaiseVersion(7), NODE)
+    assert granted(node, asked, node.shop) == 7
+    node.restart()
+    assert [granted(node, asked, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
+    node.sent(RemoveAccess("shop"), node.ops)
+    assert node.machine.expiry_due(node.now_ms) or node.machine.lease_expiry_due(node.now_ms)
+    for chore in (model.ExpireSessions(), model.ExpireLeases()):
+        node.sent(chore, NODE)
+    assert not node.machine.expiry_due(node.now_ms)
+    assert not node.machine.lease_expiry_due(node.now_ms)
+    assert granted(node, asked, node.ops) == 7
+    assert granted(Setup(is_open=True), asked, 0) == 16
+
+
+def test_older_entries_know_no_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
+    node = Setup()
+    answers = node.apply(*[Call(OpenSession(), 0, 0, 1, node.shop)] * 17, version=6)
+    assert [code_of(answer) for answer in answers] == [""] * 16 + ["too_many_sessions"]
+    node.sent(RemoveAccess("shop"), node.ops)
+    node.apply(Call(model.ExpireSessions(), 0, 0, 1, NODE), version=6)
+    assert node.machine.describe(False)["sessions"] == 16
+
+
+def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:
+    node = Setup()
+    lease = node.sent(GrantLease(3_600_000), node.shop).lease
+    node.sent(Put(b"order/1", b"", lease=lease), node.shop)
+    node.sent(RemoveAccess("shop"), node.ops)
+    node.sent(model.ExpireLeases(), NODE)
+    assert node.keys() == [b"order/1"]
+    node.sent(model.Delete(b"order/1"), node.ops)
+    node.sent(model.ExpireLeases(), NODE)
+    assert node.machine.describe(False)["leases"] == 0
+
+
+def test_the_answers_of_all_sessions_of_a_key_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "ALL_ANSWERS_BYTES_MAX", 160_000)
+    node = Setup()
+    node.sent(Put(b"order/1", bytes(10_000)), node.shop)
+    opened = [node.sent(OpenSession(), node.shop).session for _ in range(8)]
+    codes = [code_of(node.sent(Range(b"order/1"), node.shop, session, 1)) for session in opened]
+    assert codes == [""] * 7 + ["session_full"]
+    node.restart()
+    assert code_of(node.sent(Range(b"order/1"), node.shop, opened[7], 1)) == "session_full"
+    assert not code_of(node.sent(Put(b"mail/1", b""), node.mail, node.sent(OpenSession(), node.mail).session, 1))
+    assert not code_of(node.apply(Call(Range(b"order/1"), opened[0], 2, 2, node.shop))[0]), "it has made room"
+
+
+# --- the pools of one node --------------------------------------------------------------------------------------------
+
+GET = Raw(codec.encode_request(Range(b"a")))
+PUT = Raw(codec.encode_request(Put(b"a", b"")))
+EXPORT = Raw(codec.encode_request(model.Export(0, 0, 1)))
+
+
+@pytest.mark.parametrize(
+    ("frame", "expected"),
+    [
+        (lambda number: codec.Read(number, codec.ReadLevel.LINEARIZABLE, 0, GET), [7, 4, 5]),
+        (lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), [7, 4, 5]),
+        (lambda number: codec.Write(number, 0, 0, 0, PUT), [7, 3, 20]),
+        (
+            lambda number: codec.Watch(number, b"a", None, 0, False, True, True, False, model.WATCH_WINDOW_BYTES_MIN),
+            [7, 4, 5],
+        ),
+    ],
+    ids=["reads", "local reads", "writes", "watches"],
+)
+async def test_the_queues_of_a_node_have_shares(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frame: Any, expected: list[int]
+) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        for name in ("first", "second"):
+            await ops.access_add(name, read=[b""], write=[b""])
+        monkeypatch.setattr(reads, "WAITING_MAX", 16)
+        monkeypatch.setattr(watch, "WATCHES_MAX", 16)
+        monkeypatch.setattr(screening, "UNANSWERED_BYTES_MAX", 16 * 512)
+        for _ in range(2):  # the second round shows that everything was given back
+            askers = [ask(cluster, name, frame, 20) for name in ("first", "second", "ops")]
+            await until(lambda askers=askers: all(len(asker.sent) >= 20 for asker in askers))  # type: ignore[misc]
+            assert [20 - failures(asker) for asker in askers] == expected
+            for asker in askers:
+                cluster.node.gone(asker)  # type: ignore[arg-type]
+
+
+def ask(cluster: Any, name: str, frame: Any, times: int) -> Asker:
+    """Hand frames to a node in one turn of its loop, in the name of an access key."""
+    asker = Asker()
+    asker.actor = cluster.node.machine.access.by_name[name].number
+    for number in range(1, times + 1):
+        cluster.node.handle(frame(number), asker.sent.append, asker)
+    return asker
+
+
+def failures(asker: Asker) -> int:
+    return sum(isinstance(answer, codec.Failure) for answer in asker.sent)
+
+
+async def test_keys_take_turns_to_read_and_leave_an_export_to_admins(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        for name in ("first", "second"):
+            await ops.access_add(name, read=[b""])
+            await ops.put(name.encode(), b"")
+        many = ask(cluster, "first", lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), 2000)
+        one = ask(cluster, "second", lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), 1)
+        while not one.sent:
+            await asyncio.sleep(0)
+        assert len(many.sent) < 2000
+        for name, expected in (("first", 2), ("second", 1), ("ops", 1)):
+            asker = ask(cluster, name, lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, EXPORT), 4)
+            await until(lambda asker=asker: len(asker.sent) == 4)  # type: ignore[misc]
+            assert 4 - failures(asker) == expected
+
+
+def test_connections_have_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native, "CONNECTIONS_MAX", 16)
+    setup, kept = test_native.Setup(), []
+    for setup.node.next_caller in (2, 3, ADMINS):
+        callers = [setup.connect(greet=False) for _ in range(8)]
+        for caller in callers:
+            caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
+        setup.world.advance(0.1)
+        kept.append(sum(not caller.lost for caller in callers))
+    assert kept == [7, 4, 5]
+
+
+def test_the_buffers_of_connections_have_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native, "BUFFERS_BYTES_MAX", 1_600_000)
+    setup, kept = test_native.Setup(), []
+    part_of_a_frame = (1_000_000).to_bytes(4, "big") + bytes(99_000)
+    for setup.node.next_caller in (2, 3, ADMINS):
+        callers = [setup.connect() for _ in range(10)]
+        for caller in callers:
+            caller.transport.write(part_of_a_frame)
+            setup.world.advance(0.1)
+        kept.append(sum(not caller.lost for caller in callers))
+    assert kept == [7, 3, 10]
+
+
+def test_a_key_with_many_connections_gets_no_more_long_reads_than_others() -> None:
+    world, done = World(), list[int]()
+    long_reads = LongReads(virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)))
+
+    def read(caller: int) -> None:
+        pace(2 * SLICE_US)
+        done.append(caller)
+
+    for caller in (2, 2, 2, 2, 3):
+        long_reads.run(object(), Job(partial(read, caller), pytest.fail, caller=caller))  # type: ignore[arg-type]
+    world.turn()
+    assert done == [2, 3, 2, 2, 2]

@@ -1,0 +1,303 @@
+"""The files in deploy/ fit the program: its options, its exit codes, its metrics, the paths of its services.
+
+Some tests need a program or a package that not every machine has. They are skipped there, and say how to get it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import click
+import pytest
+import yaml
+from prometheus_client import CollectorRegistry
+
+from kvstore.cli import main as exit_codes
+from kvstore.protocol.model import NodeStatus, PeerStatus
+from kvstore.server.metrics import registry_of
+from kvstore.server.native import NativeStats
+from kvstore.system.meters import Meter
+from services.__main__ import main as services
+from services.web.metrics import Metrics
+from services.web.runner import GRACE_S
+from services.work.metrics import WorkMetrics
+from tests.imports import ROOT
+from tests.services.services_page import documents
+
+DEPLOY = ROOT / "deploy"
+UNITS = DEPLOY / "systemd"
+ALERTS = DEPLOY / "prometheus" / "alerts.yaml"
+PAGE = ROOT / "docs" / "deploy.md"
+MANIFESTS = sorted(DEPLOY.glob("kubernetes/*.yaml"))
+
+
+def tool(name: str, package: str) -> str:
+    """Return the path of a program. Without it, the test is skipped."""
+    found = shutil.which(name)
+    if found is None:
+        pytest.skip(f"{name} is not installed: apt install {package}")
+    return found
+
+
+def run(*command: str | Path, cwd: Path) -> str:
+    """Return the errors and warnings that the command prints."""
+    ran = subprocess.run(command, cwd=cwd, capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    return ran.stderr
+
+
+def rules() -> list[dict[str, Any]]:
+    return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
+
+
+# --- options and exit codes ------------------------------------------------------------------------------------------
+
+
+def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
+    """Find the calls of `kvstore` and of the services. Return the words after the program, and the options."""
+    text = re.sub(r"^\s*#.*|^Description=.*", "", text, flags=re.M)
+    text = re.sub(r"\\\n\s*", " ", text)  # continued lines
+    text = re.sub(r"\[([^][]*)\]", lambda found: re.sub(r",\s*", " ", found[1]), text)  # lists of YAML
+    for program, rest in re.findall(r"(kvstore|-m services) ([a-z%$][^\n;|#`]*)", text):
+        words = rest.split()
+        names = [word for word in words[:2] if re.fullmatch(r"[a-z-]+|[%$]\w+", word) and not word.startswith("-")]
+        options = {word.strip("'\"").partition("=")[0] for word in words if re.match(r"['\"]?--[a-z]", word)}
+        yield [program.removeprefix("-m "), *names], options
+
+
+def commands(words: list[str]) -> list[click.Command]:
+    """Return the commands that are called. A variable may be any of several."""
+    group: click.Group = exit_codes.cli if words[0] == "kvstore" else services
+    names = {"$START": ["serve", "join"], "$start": ["serve", "join"], "%i": ["users", "orders", "worker"]}
+    found = []
+    for name in names.get(words[1], [words[1]]):
+        command = group.get_command(click.Context(group), name)
+        assert command is not None, f"there is no command {' '.join(words)}"
+        if isinstance(command, click.Group) and not command.invoke_without_command:
+            command = command.get_command(click.Context(command), words[2])
+            assert command is not None, f"there is no command {' '.join(words)}"
+        found.append(command)
+    return found
+
+
+def options_of(command: click.Command) -> set[str]:
+    return {"--help", *(option for each in command.params for option in (*each.opts, *each.secondary_opts))}
+
+
+def texts() -> Iterator[tuple[str, str]]:
+    """Return all files with commands. The options of a unit are in its file of settings."""
+    for path in (*UNITS.glob("*.service"), *DEPLOY.glob("container/*"), *MANIFESTS, PAGE):
+        yield path.name, path.read_text()
+    settings = {path.stem: path.read_text() for path in UNITS.glob("*.env")}
+    for name, program in (
+        ("node", "kvstore serve"),
+        ("redis", "kvstore redis"),
+        *((name, f"-m services {name}") for name in ("users", "orders", "worker")),
+    ):
+        yield (
+            f"{name}.env",
+            settings[name].replace('OPTIONS="', f"{program} ").replace('START="', "kvstore ").replace('"', ""),
+        )
+
+
+def test_every_command_and_option_exists() -> None:
+    found = [(name, words, options) for name, text in texts() for words, options in calls(text)]
+    assert len(found) > 30
+    for name, words, options in found:
+        for command in commands(words):
+            assert options <= options_of(command), f"{name}: {' '.join(words)}"
+
+
+def test_a_node_that_refused_to_start_is_not_started_again() -> None:
+    unit = (UNITS / "kvstore-node.service").read_text()
+    usage = click.UsageError.exit_code
+    assert f"RestartPreventExitStatus={exit_codes.REFUSED} {usage} {exit_codes.STARTUP}\n" in unit
+
+
+def test_everything_has_time_to_stop() -> None:
+    texts = [path.read_text() for path in (*UNITS.glob("*.service"), DEPLOY / "container/compose.yaml", *MANIFESTS)]
+    times = re.findall(
+        r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: ?\D*)(\d+)", "\n".join(texts)
+    )
+    assert len(times) >= 4
+    # Requests have GRACE_S, and several processes of one service 5 s more.
+    assert min(map(int, times)) >= GRACE_S + 10
+
+
+# --- units, containers, manifests ------------------------------------------------------------------------------------
+
+
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
+    analyze = tool("systemd-analyze", "systemd")
+    shutil.copytree(UNITS, tmp_path / "etc/systemd/system")
+    units = {path.name: path.read_text() for path in UNITS.iterdir() if path.suffix in (".service", ".timer")}
+    # It looks for the target that all units need, and for their programs.
+    (tmp_path / "etc/systemd/system/sysinit.target").write_text("[Unit]\n")
+    for path in re.findall(r"^ExecStart=/(\S+)", "\n".join(units.values()), re.M):
+        program = tmp_path / path
+        program.parent.mkdir(parents=True, exist_ok=True)
+        program.touch(mode=0o755)
+    assert run(analyze, "verify", "--man=no", f"--root={tmp_path}", *units, cwd=tmp_path) == ""
+    for unit in units:
+        if unit.endswith(".service"):  # 30 is an exposure of 3.0
+            run(analyze, "security", f"--root={tmp_path}", "--offline=true", "--threshold=30", unit, cwd=tmp_path)
+
+
+def test_the_compose_file_is_valid() -> None:
+    pytest.importorskip("check_jsonschema", reason="pip install check-jsonschema")
+    check = (sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec")
+    run(*check, "compose.yaml", cwd=DEPLOY / "container")
+
+
+def test_the_manifests_are_valid() -> None:
+    validator = pytest.importorskip("kubernetes_validate", reason="pip install kubernetes-validate")
+    for path in MANIFESTS:
+        for document in yaml.safe_load_all(path.read_text()):
+            if isinstance(document, dict) and document["kind"] != "Kustomization":
+                validator.validate(document, validator.latest_version(), strict=True)
+
+
+def test_proxies_lead_each_path_to_its_service() -> None:
+    location = re.search(r"location ~ (\S+) \{\s*proxy_pass http://users;", (DEPLOY / "nginx/shop.conf").read_text())
+    assert location is not None
+    (ingress,) = (
+        document
+        for document in yaml.safe_load_all((DEPLOY / "kubernetes/network.yaml").read_text())
+        if document["kind"] == "Ingress"
+    )
+    prefixes = {
+        rule["path"].rstrip("/"): rule["backend"]["service"]["name"]
+        for rule in ingress["spec"]["rules"][0]["http"]["paths"]
+    }
+    for service, document in zip(("users", "orders"), documents(), strict=True):
+        for path in document["paths"]:
+            assert bool(re.search(location[1], path)) == (service == "users"), path
+            longest = max((prefix for prefix in prefixes if f"{path}/".startswith(f"{prefix}/")), key=len)
+            assert prefixes[longest] == service, path
+
+
+# --- metrics ---------------------------------------------------------------------------------------------------------
+
+
+class Node:
+    """A node that has something of everything that metrics show."""
+
+    leader_changes = 1
+
+    def status(self) -> NodeStatus:
+        return NodeStatus("n1", "c", "leader", "n1", "", 1, 1, 1, 1, 1, 1, (), (PeerStatus("n2", True, 1),))
+
+    def queues(self) -> dict[str, int]:
+        return {"writes": 0}
+
+    def has_started(self) -> bool:
+        return True
+
+    def times(self) -> dict[str, Meter]:
+        return {"commit": Meter(), "fsync": Meter(), "apply": Meter()}
+
+    def proposed(self) -> tuple[int, int]:
+        return 1, 1
+
+    def watchers(self) -> tuple[int, int]:
+        return 1, 1
+
+    def state(self) -> dict[str, int]:
+        return dict.fromkeys(("records_bytes", "history_bytes", "sessions", "leases", "compacted_revision"), 1)
+
+    def certificate_left_s(self) -> float:
+        return 1.0
+
+    def door_stats(self) -> NativeStats:
+        counts: dict[str, Any] = dict.fromkeys(NativeStats.__struct_fields__, 1)
+        return NativeStats(**counts | {"junk": (("malformed_frame", 1),), "answered": (("get", "ok", 1),)})
+
+
+def known_metrics() -> dict[str, set[str]]:
+    """Return the labels of each metric. Prometheus itself adds some."""
+    shop = CollectorRegistry()
+    web = Metrics(shop)
+    web.began()
+    web.ended("GET", "/", 200, 0.0)
+    web.publish()
+    WorkMetrics(shop, ["pay"], ["code"])
+    found: dict[str, set[str]] = {"up": set()}
+    for registry in (registry_of(cast(Any, Node())), shop):
+        for family in registry.collect():
+            for sample in family.samples:
+                found.setdefault(sample.name, set()).update(sample.labels)
+    return {name: {*labels, "job", "instance", "service"} for name, labels in found.items()}
+
+
+def check_query(query: str, known: dict[str, set[str]]) -> set[str]:
+    """Check that the metrics of a query exist, and have the labels that it names. Return their names."""
+    selectors = " ".join(re.findall(r"\{([^}]*)\}", query))
+    labels = set(re.findall(r"(\w+) *(?:=~|!=|!~|=)", selectors))
+    for group in re.findall(r"\b(?:by|without|on) *\(([^)]*)\)", query):
+        labels |= set(re.findall(r"\w+", group))
+    bare = re.sub(r"\{[^}]*\}|\[[^]]*\]|\b(?:by|without|on) *\([^)]*\)", " ", query)
+    names = set(re.findall(r"\b[a-z]\w*\b(?! *\()", bare)) - {"and", "or", "unless"}
+    assert names, query
+    assert names <= set(known), query
+    assert labels <= set().union(*(known[name] for name in names)), query
+    return names
+
+
+def queries(panels: Iterable[dict[str, Any]]) -> list[str]:
+    return [target["expr"] for panel in panels for target in panel.get("targets", ())]
+
+
+async def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
+    known = known_metrics()
+    (dashboard,) = (json.loads(path.read_text()) for path in DEPLOY.glob("grafana/*.json"))
+    shown = queries(dashboard["panels"])
+    assert len(shown) >= 20
+    for query in (*shown, *(rule["expr"] for rule in rules())):
+        check_query(query, known)
+
+
+def test_the_panels_of_the_dashboard_have_a_place_each() -> None:
+    (dashboard,) = (json.loads(path.read_text()) for path in DEPLOY.glob("grafana/*.json"))
+    taken: set[tuple[int, int]] = set()
+    for panel in dashboard["panels"]:
+        place = panel["gridPos"]
+        cells = {(place["x"] + x, place["y"] + y) for x in range(place["w"]) for y in range(place["h"])}
+        assert not cells & taken
+        assert max(x for x, _ in cells) < 24
+        taken |= cells
+
+
+async def test_each_alarm_of_the_operations_page_has_an_alert() -> None:
+    page = (ROOT / "docs" / "operations.md").read_text()
+    table = page.partition("| alarm | what it means, and what to do |")[2].partition("\n\n")[0]
+    alarms = {found[1] for line in table.splitlines() if (found := re.match(r"\| `(kvstore_\w+)", line))}
+    assert len(alarms) >= 8
+    known = known_metrics()
+    assert alarms <= set().union(*(check_query(rule["expr"], known) for rule in rules()))
+
+
+def test_each_alert_has_a_story_that_ends_with_it() -> None:
+    stories = yaml.safe_load((DEPLOY / "prometheus/alerts_test.yaml").read_text())["tests"]
+    shown = {check["alertname"] for story in stories for check in story["alert_rule_test"] if check.get("exp_alerts")}
+    silent = {
+        check["alertname"] for story in stories for check in story["alert_rule_test"] if not check.get("exp_alerts")
+    }
+    assert shown == silent == {rule["alert"] for rule in rules()}
+
+
+def test_the_stories_of_the_alerts_come_true() -> None:
+    run(tool("promtool", "prometheus"), "test", "rules", "alerts_test.yaml", cwd=ALERTS.parent)
+
+
+@pytest.mark.parametrize("name", ["backup", "redis"])
+def test_programs_beside_the_shop_remember_their_cluster(name: str) -> None:
+    """Otherwise the backups of an empty cluster would push out the last good ones, night after night."""
+    assert f"cluster_file=/var/lib/kvstore-{name}/" in (UNITS / f"{name}.env").read_text()
+    assert f"StateDirectory=kvstore-{name}\n" in (UNITS / f"kvstore-{name}.service").read_text()

@@ -1,0 +1,174 @@
+"""Checks the floors of docs/architecture.md: which room imports which, and how code reaches the outside world."""
+
+from __future__ import annotations
+
+import ast
+import re
+from graphlib import CycleError, TopologicalSorter
+
+import pytest
+
+from tests.imports import ROOT, imported, imports, modules, name_of, sources, top
+
+# The rooms of its package that each room may import, besides itself. A room is a folder or a file directly in the
+# package. A single module of a room can be listed as "room.module".
+GROUND = {"protocol", "shares", "work"}
+OUTSIDE = {f"system.{name}" for name in ("countdown", "env", "rate_limited_log", "dialling", "shortage")}
+OUTSIDE |= {"system.backoff", "system.meters"}
+OUTSIDE |= {"system.certificates", "system.tls", "system.trust", "system.x509"}
+KVSTORE = {
+    "protocol": set(),
+    "shares": set(),
+    "work": set(),
+    "system": {"protocol"},
+    "redis": {"protocol", "work"},
+    "state": GROUND | {"system.compactor", "system.shortage", "redis"},
+    "raft": GROUND | OUTSIDE,
+    "server": GROUND | OUTSIDE | {"state", "raft", "redis"},
+    "client": GROUND | {"system"},
+    "gateway": GROUND | {"system", "redis", "client"},
+    "embedded": GROUND | {"system", "state", "raft", "server", "client"},
+    "cli": GROUND | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
+    "": GROUND | {"client", "embedded", "system.certificates", "system.https"},
+}
+SHARED = {"problems", "private_files", "strict_json", "store", "web"}
+# Records and states are data. So a room may read those of a room above it.
+SERVICES = {
+    "problems": set(),
+    "private_files": set(),
+    "options": set(),
+    "strict_json": set(),
+    "store": {"problems", "private_files"},
+    "web": {"problems", "strict_json", "store"},
+    "work": SHARED,
+    "payments": SHARED,
+    "users": SHARED | {"work"},
+    "catalogue": SHARED | {"payments"},
+    "carts": SHARED | {"catalogue", "orders.records", "orders.states"},
+    "orders": SHARED | {"work", "payments", "users", "catalogue", "carts"},
+    "pages": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders"},
+    "apps": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
+    "tools": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
+    "__main__": SHARED | {"options", "payments", "users", "catalogue", "apps", "tools"},
+}
+
+OUTSIDE_WORLD = {
+    "_thread",
+    "concurrent",
+    "datetime",
+    "fcntl",
+    "io",
+    "mmap",
+    "multiprocessing",
+    "os",
+    "pathlib",
+    "random",
+    "secrets",
+    "select",
+    "selectors",
+    "shutil",
+    "signal",
+    "socket",
+    "ssl",
+    "subprocess",
+    "tempfile",
+    "threading",
+    "time",
+    "uuid",
+}
+PICKLES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"}
+
+
+@pytest.mark.parametrize(("package", "floors"), [("kvstore", KVSTORE), ("services", SERVICES)])
+def test_a_room_imports_only_from_lower_floors(package: str, floors: dict[str, set[str]]) -> None:
+    known = modules(package)
+    rooms = {name.split(".")[1] if "." in name else "" for name in known}
+    assert rooms - {""} <= set(floors), f"these rooms have no floor yet: {sorted(rooms - set(floors))}"
+    for name, path in known.items():
+        room = name.split(".")[1] if "." in name else ""
+        for module in imported(path, known):
+            target = module.removeprefix(package).removeprefix(".")
+            allowed = {target, target.split(".")[0]} & (floors.get(room, set()) | {room})
+            assert allowed, f"{name_of(path)} imports {module}, which is not below {room or package}"
+
+
+@pytest.mark.parametrize(("package", "rooms"), [("kvstore", KVSTORE), ("services", SERVICES)])
+def test_the_page_shows_the_floors(package: str, rooms: dict[str, set[str]]) -> None:
+    """In the tables of docs/architecture.md, all that a room may import stands on lower floors."""
+    page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+    table = page.partition(f"### {package}/")[2].partition("\n#")[0]
+    floors = {
+        name.removesuffix(".py"): int(floor) for floor, name in re.findall(r"^\| (\d+) \| `(\S+)` \|", table, re.M)
+    }
+    assert set(floors) == {room or "__init__" for room in rooms}
+    for room, below in rooms.items():
+        floor = floors.get(room or "__init__", 1)
+        for name in below:
+            if name not in {"orders.records", "orders.states"}:
+                lower = floors.get(name.partition(".")[0] or "__init__", 1)
+                assert lower < floor, f"the page does not show {name} below {room}"
+
+
+@pytest.mark.parametrize("package", ["kvstore", "services", "bench", "tests"])
+def test_no_modules_import_each_other_in_a_circle(package: str) -> None:
+    known = modules(package)
+    try:
+        TopologicalSorter({name: imported(path, known) for name, path in known.items()}).prepare()
+    except CycleError as error:
+        pytest.fail(f"these modules import each other in a circle: {' -> '.join(reversed(error.args[1]))}")
+
+
+def test_services_and_examples_use_only_the_public_face_of_kvstore() -> None:
+    for path in sources("services", "examples"):
+        for module in imports(path):
+            if top(module) != "kvstore" or module == "kvstore":
+                continue
+            _, name, *deeper = module.split(".")
+            is_module = (ROOT / "kvstore" / name).is_dir() or (ROOT / "kvstore" / f"{name}.py").is_file()
+            assert not deeper, f"{name_of(path)} imports {module}; it may only `import kvstore`"
+            assert not is_module, f"{name_of(path)} imports {module}; it may only `import kvstore`"
+
+
+def test_kvstore_knows_nothing_of_services_tests_and_bench() -> None:
+    for path in sources("kvstore", "services"):
+        for module in imports(path):
+            assert top(module) not in {"tests", "bench"}, f"{name_of(path)} imports {module}"
+            if path.is_relative_to(ROOT / "kvstore"):
+                assert top(module) != "services", f"{name_of(path)} imports {module}"
+
+
+def test_raft_server_and_state_reach_the_outside_only_through_env() -> None:
+    for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
+        for module in imports(path):
+            assert top(module) not in OUTSIDE_WORLD, f"{name_of(path)} imports {module}; use kvstore/system/env.py"
+
+
+def test_raft_and_server_open_no_file_themselves() -> None:
+    for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
+                assert node.func.id != "open", f"{name_of(path)}:{node.lineno} opens a file; use kvstore/system/env.py"
+
+
+def test_the_state_machine_is_pure() -> None:
+    for path in sources("kvstore/state"):
+        for module in imports(path):
+            assert top(module) not in {"asyncio", "uvloop"}, f"{name_of(path)} imports {module}"
+            if path.name != "storage.py":
+                assert top(module) != "rocksdict", f"{name_of(path)} imports {module}; only storage.py may"
+
+
+def test_only_the_engine_meets_pysyncobj() -> None:
+    engine = ROOT / "kvstore/raft/engine.py"
+    for path in sources("kvstore", "services"):
+        if path == engine:
+            continue
+        for module in imports(path):
+            assert top(module) != "pysyncobj", f"{name_of(path)} imports {module}; only raft/engine.py may"
+        assert "_SyncObj__" not in path.read_text(), f"{name_of(path)} touches a private name of pysyncobj"
+
+
+def test_nothing_is_pickled() -> None:
+    for path in sources("kvstore", "services", "bench"):
+        for module in imports(path):
+            assert top(module) not in PICKLES, f"{name_of(path)} imports {module}"
