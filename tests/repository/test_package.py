@@ -182,7 +182,7 @@ print([name for name in sys.modules if name.startswith("kvstore.")])
         tmp_path,
     )
     loaded = ast.literal_eval(ran.stdout)
-    assert not {name.split(".")[1] for name in loaded} & {"backup", "raft", "server", "state"}
+    assert not {part for name in loaded for part in name.split(".")[1:3]} & {"backup", "raft", "server", "state"}
     assert {name for name in loaded if name.startswith("kvstore.cli.")} <= {
         f"kvstore.cli.{name}" for name in ("main", "data", "options", "text", "txn_text")
     }

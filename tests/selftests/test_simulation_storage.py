@@ -1,4 +1,4 @@
-"""Tests `FileStorage`. property/test_storage_model.py compares it with RocksDB."""
+"""Tests `FileStorage`. tests/kvstore/state/test_storage_model.py compares it with RocksDB."""
 
 from __future__ import annotations
 
