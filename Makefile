@@ -114,8 +114,8 @@ docs: $(VENV)/installed-to-test
 	@echo "open build/site/index.html"
 
 pictures: $(VENV)/installed-to-test
-	@echo "python -m tests.pages.pictures $(PICTURES)"
-	@$(BIN)/python -m tests.pages.pictures $(PICTURES)
+	@echo "python -m tests.services.pages.pictures $(PICTURES)"
+	@$(BIN)/python -m tests.services.pages.pictures $(PICTURES)
 
 # SEED=123 replays one run, SEEDS=1000 is a campaign; NODES=3 or 5 instead of both by turns; SIM='--shrink 123' or any
 # other options of the command, which `python -m tests.simulation --help` lists.

@@ -5,4 +5,4 @@ orders: python -m services orders --port 8002 --metrics-port 8006 --trusted-prox
 psp: python -m services sandbox-psp --port 8003 --webhook-url http://127.0.0.1:8002/v1/webhooks/sandbox
 worker: python -m services worker --metrics-port 8004
 pages: python -m services pages --port 8000 --demo data
-demo: python -m services demo --redis 127.0.0.1:6380 --pages-url http://127.0.0.1:8000 --encrypt --stay
+demo: python -m services demo --redis 127.0.0.1:6380 --pages-url http://127.0.0.1:8000 --stay

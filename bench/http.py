@@ -34,8 +34,8 @@ OURS = "kvstore's services (3 nodes)"
 CONNECTIONS = 64
 # Tokens are valid for 600 s. A round measures five systems, and starting each takes some more seconds.
 _WINDOW_MAX_S = 60.0
-# Each process verifies each token once, then remembers it (services/web/tokens.py says how many). With a thousand
-# users, both processes know all tokens when the warm-up ends. So the window measures the normal state.
+# Each process verifies each token once, then remembers it (services/shared/web/tokens.py says how many). With a
+# thousand users, both processes know all tokens when the warm-up ends. So the window measures the normal state.
 _USERS_MAX = 8000
 _SCRIPT = Path(__file__).with_name("http.lua")
 _PEERS: dict[str, Callable[[], list[WebSystem]]] = {

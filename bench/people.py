@@ -14,12 +14,12 @@ from argon2 import PasswordHasher
 from msgspec import Struct
 
 import kvstore
-from services.private_files import private
-from services.store.ids import Ids, now_ms
-from services.store.sessions import session_key
+from services.shared.private_files import private
+from services.shared.store.ids import Ids, now_ms
+from services.shared.store.sessions import session_key
+from services.shared.web.signing_keys import SigningKey, SigningKeys
+from services.shared.web.tokens import Role, Tokens
 from services.users.records import User
-from services.web.signing_keys import SigningKey, SigningKeys
-from services.web.tokens import Role, Tokens
 
 
 class Customer(Struct, frozen=True):
@@ -43,7 +43,8 @@ class People(Struct, frozen=True):
 
 
 def make(scratch: Path, count: int) -> People:
-    """Return `count` customers. Their tokens are valid for `services.web.tokens.TOKEN_TTL_S` seconds from now."""
+    """Return `count` customers. Their tokens are valid for `services.shared.web.tokens.TOKEN_TTL_S` seconds from
+    now."""
     return uvloop.run(_make(scratch, count))
 
 

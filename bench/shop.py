@@ -30,8 +30,8 @@ from bench.websystem import (
     wait_ready,
 )
 from kvstore.protocol import model
+from services.shared.web.signing_keys import CURRENT_KEY, KEY_PREFIX
 from services.users.records import encode, user_key
-from services.web.signing_keys import CURRENT_KEY, KEY_PREFIX
 
 _SERVICES = {Workload.ORDERS: "orders", Workload.USERS: "users"}
 

@@ -18,13 +18,13 @@ try:
     from click.core import ParameterSource
 
     import kvstore
-    from services.options import check_options, drop_output, print_done
-    from services.private_files import url_with_key
-    from services.problems import Problem
-    from services.store.connecting import connect_service
+    from services.shared.options import check_options, drop_output, print_done
+    from services.shared.private_files import url_with_key
+    from services.shared.problems import Problem
+    from services.shared.store.connecting import connect_service
+    from services.shared.web.limits import Allowance
+    from services.shared.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, is_loopback, run_service
     from services.tools.demo.flash_sale_command import flash_sale
-    from services.web.limits import Allowance
-    from services.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, is_loopback, run_service
 except ModuleNotFoundError as missing:
     if (missing.name or "").partition(".")[0] in ("kvstore", "services"):
         raise
@@ -44,7 +44,7 @@ def _with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str) -
     """Return where the store is. If nobody says it, it is the one of `make run`, where each command has a key."""
     if ctx.get_parameter_source(str(option.name)) is not ParameterSource.DEFAULT:
         return endpoints
-    from services.apps.rights import key_of
+    from services.tools.rights import key_of
 
     return url_with_key(endpoints, key_of(str(ctx.info_name)))
 
@@ -197,7 +197,7 @@ def users(
     """
     from functools import partial
 
-    from services.apps.users import create_app
+    from services.users.app import create_app
     from services.users.erasure import Retention
     from services.users.mailers import FileMailer, load_mailer
     from services.users.service import Settings
@@ -272,9 +272,9 @@ def orders(
     """
     from functools import partial
 
-    from services.apps.orders import Settings, create_app
-    from services.catalogue.limits import Limits
-    from services.payments.loading import load_provider
+    from services.orders.app import Settings, create_app
+    from services.orders.catalogue.limits import Limits
+    from services.orders.payments.loading import load_provider
 
     limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
     settings = Settings(
@@ -307,7 +307,7 @@ def pages(
     """
     from functools import partial
 
-    from services.apps.pages import checked_site, create_app
+    from services.pages.app import checked_site, create_app
     from services.tools.demo.controls import DemoControls
 
     site = checked_site(users_url, orders_url, name, public_url, time_zone, is_demo=bool(demo_dir))
@@ -329,9 +329,9 @@ def worker(
 
     Workers charge and refund payments, and let unpaid orders expire. Without a worker, no order gets paid.
     """
-    from services.apps.worker import Listener, run_worker
-    from services.payments.loading import load_provider
-    from services.web.logs import configure_logs
+    from services.orders.payments.loading import load_provider
+    from services.orders.worker import Listener, run_worker
+    from services.shared.web.logs import configure_logs
 
     configure_logs("worker")
     listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None
@@ -354,7 +354,7 @@ def audit(endpoints: str, psp_url: str | None, provider: str | None, as_json: bo
 
     Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
     """
-    from services.payments.loading import load_provider
+    from services.orders.payments.loading import load_provider
     from services.tools.audit.command import COULD_NOT, print_checks, run_audit
 
     try:
@@ -421,9 +421,9 @@ def create_staff(
         )
 
     async def create() -> int:
+        from services.shared.web.tokens import Role
         from services.users.passwords import check_length
         from services.users.service import create_staff as create_account
-        from services.web.tokens import Role
 
         check_length(password)
         async with connect_service(endpoints, is_command=True) as store:
@@ -451,28 +451,14 @@ def access(endpoints: str, programs: tuple[str, ...], directory: Path | None, dr
     It needs the URL of an admin key. Run it again at the beginning of each upgrade: then the keys also get the rights
     that the new version needs. At the end, run it with --drop-old.
     """
-    from services.apps.access_keys import give_access
-    from services.apps.rights import RIGHTS
+    from services.tools.access_keys import give_access
+    from services.tools.rights import RIGHTS
 
     unknown = sorted(set(programs) - set(RIGHTS))
     if unknown:
         raise click.UsageError(f"there is no program {unknown[0]}; choose from {', '.join(RIGHTS)}")
     for line in uvloop.run(give_access(endpoints, programs, directory, drops_old=drop_old)):
         print_done(line)
-
-
-@main.command()
-@endpoints_option
-def encrypt(endpoints: str) -> None:
-    """Encrypt personal data that an older version has stored.
-
-    Run this once after an upgrade, when all services have the new version. The older version cannot read encrypted
-    data. A new store is encrypted from the start.
-    """
-
-    from services.apps.customer_keys import begin_to_encrypt
-
-    print_done(uvloop.run(begin_to_encrypt(endpoints)))
 
 
 @main.command("rotate-master-key")
@@ -484,7 +470,7 @@ def rotate_master_key(endpoints: str) -> None:
     key management service, first make a new key there.
     """
 
-    from services.apps.customer_keys import rotate_master_key as rotate
+    from services.shared.customer_keys import rotate_master_key as rotate
 
     print_done(uvloop.run(rotate(endpoints)))
 
@@ -526,7 +512,7 @@ def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) ->
     All these customers have the password in SEED_PASSWORD. They share one, because hashing a password is slow on
     purpose. If it is not set, the command makes one, keeps it in data/secrets, and prints it.
     """
-    from services.private_files import secret
+    from services.shared.private_files import secret
     from services.tools.seed.command import run_seed
 
     uvloop.run(run_seed(endpoints, products, users, seed, secret("SEED_PASSWORD"), as_json))
@@ -541,11 +527,6 @@ def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) ->
 )
 @click.option("--data-dir", default="data", show_default=True, help="The --data-dir of `kvstore dev`.")
 @click.option(
-    "--encrypt",
-    is_flag=True,
-    help="Encrypt personal data that an older version has stored. Services of that version cannot read it any more.",
-)
-@click.option(
     "--redis", default="", metavar="HOST:PORT", help="The address of `kvstore redis`, to be printed at the end."
 )
 @click.option("--pages-url", default="", help="The address of the pages. With it, the demo also loads test products.")
@@ -557,7 +538,6 @@ def demo(
     orders_url: str,
     psp_url: str,
     data_dir: str,
-    encrypt: bool,
     redis: str,
     pages_url: str,
     stay: bool,
@@ -572,7 +552,7 @@ def demo(
 
     running = run_demo(
         endpoints, users_url, orders_url, psp_url, data_dir,
-        redis=redis, pages_url=pages_url, encrypt=encrypt, stay=stay, as_json=as_json,
+        redis=redis, pages_url=pages_url, stay=stay, as_json=as_json,
     )  # fmt: skip
     sys.exit(asyncio.run(running))
 
@@ -631,9 +611,9 @@ def _serve(
     service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **more: Any
 ) -> None:
     """Run a service until a signal. `more` are fields of `Serving`."""
-    from services.web.limits import Limit
-    from services.web.logs import AccessLog, configure_logs
-    from services.web.processes import run_workers
+    from services.shared.web.limits import Limit
+    from services.shared.web.logs import AccessLog, configure_logs
+    from services.shared.web.processes import run_workers
 
     configure_logs(service)
     log = AccessLog(service) if access_log else None

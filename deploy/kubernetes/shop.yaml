@@ -107,7 +107,7 @@ spec:
         - name: certs
           secret: {secretName: orders-certs, defaultMode: 0440}
 ---
-# If a worker ends, another one continues its steps within ten seconds.
+# If a worker ends, another one continues its jobs within ten seconds.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -96,14 +96,14 @@ groups:
         annotations:
           summary: "More than 2 % of all requests fail"
       # Without any worker, nothing is paid, and no worker can say so. So the missing lag counts as well.
-      - alert: ShopStepsLate
-        expr: min(steps_lag_seconds) > 120 or absent(steps_lag_seconds)
+      - alert: ShopJobsLate
+        expr: min(jobs_lag_seconds) > 120 or absent(jobs_lag_seconds)
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Payments and refunds wait: there are too few workers, or none works"
-      - alert: ShopStepsParked
-        expr: sum by (kind, code) (increase(steps_ended_total{outcome="parked"}[15m])) > 0
+      - alert: ShopJobsParked
+        expr: sum by (kind, code) (increase(jobs_ended_total{outcome="parked"}[15m])) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "A step {{ $labels.kind }} needs a person: {{ $labels.code }}"
+          summary: "A job {{ $labels.kind }} needs a person: {{ $labels.code }}"

@@ -203,42 +203,42 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "More than 2 % of all requests fail"
-  - name: ShopStepsLate
+  - name: ShopJobsLate
     interval: 15s
     input_series:
-      - series: 'steps_lag_seconds{instance="10.0.0.1:7442", job="shop", service="worker"}'
+      - series: 'jobs_lag_seconds{instance="10.0.0.1:7442", job="shop", service="worker"}'
         values: 0x8 0+15x40
     alert_rule_test:
-      - {alertname: ShopStepsLate, eval_time: 3m}
-      - alertname: ShopStepsLate
+      - {alertname: ShopJobsLate, eval_time: 3m}
+      - alertname: ShopJobsLate
         eval_time: 7m
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "Payments and refunds wait: there are too few workers, or none works"
-  - name: ShopStepsLate
+  - name: ShopJobsLate
     interval: 15s
     input_series:
-      - series: 'steps_lag_seconds{instance="10.0.0.1:7442", job="shop", service="worker"}'
+      - series: 'jobs_lag_seconds{instance="10.0.0.1:7442", job="shop", service="worker"}'
         values: 0x8 stale
     alert_rule_test:
-      - {alertname: ShopStepsLate, eval_time: 2m}
-      - alertname: ShopStepsLate
+      - {alertname: ShopJobsLate, eval_time: 2m}
+      - alertname: ShopJobsLate
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "Payments and refunds wait: there are too few workers, or none works"
-  - name: ShopStepsParked
+  - name: ShopJobsParked
     interval: 15s
     input_series:
-      - series: 'steps_ended_total{instance="10.0.0.1:7442", job="shop", service="worker", kind="pay", outcome="parked", code="provider_unknown"}'
+      - series: 'jobs_ended_total{instance="10.0.0.1:7442", job="shop", service="worker", kind="pay", outcome="parked", code="provider_unknown"}'
         values: 0x8 1x80
     alert_rule_test:
-      - {alertname: ShopStepsParked, eval_time: 2m}
-      - alertname: ShopStepsParked
+      - {alertname: ShopJobsParked, eval_time: 2m}
+      - alertname: ShopJobsParked
         eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: ticket, kind: pay, code: provider_unknown}
             exp_annotations:
-              summary: "A step pay needs a person: provider_unknown"
+              summary: "A job pay needs a person: provider_unknown"

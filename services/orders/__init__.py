@@ -1,1 +1,1 @@
-"""Orders: placing, payments and refunds, shipments and returns."""
+"""The order service: the catalogue, checkout, orders, payments and fulfilment. `app.py` and `worker.py` assemble it."""

@@ -4,7 +4,7 @@ The orders stay. Their delivery addresses and the notes of staff are deleted, an
 
 An order that is under way still needs its address. It gets a mark (`forget_by_ms`). The change that ends the order also
 deletes the address, in the same transaction (`draft.py`). The user was told a last date for this (`Retention` in the
-user service). On that date the same step runs again, and deletes the remaining addresses. Staff have to look at such an
+user service). On that date the same job runs again, and deletes the remaining addresses. Staff have to look at such an
 order: they can only cancel it.
 
 An order keeps the user's id, which names nobody any more. It also keeps the reasons that people typed. Staff are told
@@ -17,17 +17,17 @@ from functools import partial
 from typing import Final
 
 import kvstore
-from services.carts.carts import active_carts_of, cart_key, carts_of
-from services.orders.draft import Draft
-from services.orders.notes import forget_notes
-from services.orders.order_store import OrderStore
-from services.orders.records import address_key, decode_order, order_key, user_orders_of
-from services.orders.states import OrderState
-from services.store.ids import ID_MAX, now_ms
-from services.store.records import read_values
-from services.work import steps
-from services.work.kinds import FORGET_CUSTOMER
-from services.work.steps import StepRun
+from services.contracts.jobs import FORGET_CUSTOMER
+from services.contracts.states import OrderState
+from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import address_key, decode_order, order_key, user_orders_of
+from services.orders.staff.notes import forget_notes
+from services.shared.store.ids import ID_MAX, now_ms
+from services.shared.store.records import read_values
+from services.shared.work import jobs
+from services.shared.work.jobs import JobRun
 
 # Each order or cart needs at most three deletes, so this is well within the 1,024 operations of a transaction. The
 # largest orders have some 60 KB, so a batch takes at most 6 MB of memory.
@@ -38,15 +38,15 @@ _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 ADDRESS_ERASED: Final = "address_erased"
 
 
-async def forget_customer(store: kvstore.Client, orders: OrderStore, run: StepRun) -> None:
+async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
     """The handler of `FORGET_CUSTOMER`. It may safely run twice."""
-    user_id = int(run.step.subject)
-    by_ms = int(run.step.arguments.get("by_ms", run.step.due_ms))
+    user_id = int(run.job.subject)
+    by_ms = int(run.job.arguments["by_ms"])
     is_last = now_ms() >= by_ms
     some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     await _forget_carts(store, user_id)
     if some_left and not is_last:
-        await run.finish(success=[steps.put(FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
+        await run.finish(success=[jobs.put(FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
     else:
         await run.finish()
 

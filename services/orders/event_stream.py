@@ -22,20 +22,20 @@ import structlog
 from aiohttp import web
 
 import kvstore
-from services.orders.bodies import event_of
-from services.orders.records import EventRecord, Order, decode_event, event_key, events_of, first_event
-from services.problems import Problem
-from services.store.records import encode
-from services.web.answers import add_headers
-from services.web.connections import connections_max
-from services.web.in_flight import STATE, began_to_stream
-from services.web.tokens import Caller, Tokens
+from services.orders.order.bodies import event_of
+from services.orders.order.records import EventRecord, Order, decode_event, event_key, events_of, first_event
+from services.shared.problems import Problem
+from services.shared.store.records import encode
+from services.shared.web.answers import add_headers
+from services.shared.web.connections import connections_max
+from services.shared.web.in_flight import STATE, began_to_stream
+from services.shared.web.tokens import Caller, Tokens
 
 # Many proxies close a silent connection after a minute.
 HEARTBEAT_S: Final = 15.0
 # How often a stream checks whether the process is stopping, and whether the client may still read. A stopping process
 # has ten seconds.
-LOOK_S: Final = 1.0
+POLL_EVERY_S: Final = 1.0
 STALLED_S: Final = 10.0
 STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and some 50 KB
 STREAMS_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
@@ -93,7 +93,7 @@ class EventFeed:
             await response.prepare(request)
             began_to_stream(request)
             await write_event(response, b"retry: %d\n\n" % RETRY_MS)
-            if order.events and not after and not (found.records and found.records[0].key == event_key(order_id, 1)):
+            if order.events and not after:
                 await write_event(response, _frame(first_event(order)))
             while True:
                 for record in found.records:
@@ -131,9 +131,9 @@ class EventFeed:
             following = asyncio.ensure_future(anext(events))
             try:
                 while not (state.stopping or has_left(request)) and await self._tokens.is_still_good(caller):
-                    done, _ = await asyncio.wait((following,), timeout=LOOK_S)
+                    done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
                     if not done:
-                        silent_s += LOOK_S
+                        silent_s += POLL_EVERY_S
                         if silent_s >= HEARTBEAT_S:
                             silent_s = 0.0
                             await write_event(response, b":\n\n")

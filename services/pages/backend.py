@@ -13,8 +13,8 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from services.problems import FieldError, ProblemBody
-from services.web.paging import Page
+from services.shared.problems import FieldError, ProblemBody
+from services.shared.web.paging import Page
 
 T = TypeVar("T")
 Parameters = Mapping[str, str | int | None]
@@ -28,7 +28,7 @@ log = structlog.get_logger("services.pages")
 
 
 class Refusal(Exception):
-    """A service or a page has refused a request. `code` is one of `services/problems.py`, or of `wording.py`. If
+    """A service or a page has refused a request. `code` is one of `services/shared/problems.py`, or of `wording.py`. If
     `is_passing` is true, the same request may succeed later."""
 
     def __init__(

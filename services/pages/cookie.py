@@ -19,8 +19,8 @@ from aiohttp import web
 from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
-from services.private_files import Renewed, newest
-from services.web.tokens import Role
+from services.shared.private_files import Renewed, newest
+from services.shared.web.tokens import Role
 
 KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
 # A browser keeps 4,096 bytes of a cookie. Twenty of the longest SKUs and the other fields need about 3,000.

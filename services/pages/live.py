@@ -19,14 +19,14 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.orders.event_stream import HEARTBEAT_S, LOOK_S, has_left, write_event
+from services.orders.event_stream import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.visit import Visit
-from services.web.answers import add_headers
-from services.web.client_addresses import counted_client
-from services.web.connections import connections_max
-from services.web.in_flight import STATE, began_to_stream
+from services.shared.web.answers import add_headers
+from services.shared.web.client_addresses import counted_client
+from services.shared.web.connections import connections_max
+from services.shared.web.in_flight import STATE, began_to_stream
 
 LIFE_S: Final = 120.0  # somebody who has lost a role sees the cluster for at most this long
 STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service
@@ -92,7 +92,7 @@ async def _follow(
         following = asyncio.ensure_future(anext(changes, False))
         try:
             while not (request.app[STATE].stopping or has_left(request) or time.monotonic() - began_s > LIFE_S):
-                done, _ = await asyncio.wait((following,), timeout=LOOK_S)
+                done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
                 if done and following.result() is False:
                     return
                 if done or time.monotonic() - sent_s > HEARTBEAT_S:

@@ -12,10 +12,19 @@ from collections.abc import AsyncGenerator
 
 from msgspec import Struct
 
-from services.orders.bodies import EventBody, OrderBody, PaymentBody, RefundBody, ReturnBody, ShipmentBody
-from services.orders.reconciliation_rules import BLOCKS_SHIPPING
-from services.orders.records import LineItem, RefundOrigin, without
-from services.orders.states import (
+from services.contracts.addresses import PostalAddress
+from services.contracts.orders import (
+    EventBody,
+    LineItem,
+    OrderBody,
+    PaymentBody,
+    RefundBody,
+    RefundOrigin,
+    ReturnBody,
+    ShipmentBody,
+    without,
+)
+from services.contracts.states import (
     IN_FLIGHT,
     ORDER,
     PAYMENT,
@@ -33,11 +42,11 @@ from services.orders.states import (
     ShipmentEvent,
     ShipmentState,
 )
+from services.orders.payments.reconciliation_rules import BLOCKS_SHIPPING
 from services.pages.backend import ready
 from services.pages.visit import Visit
 from services.pages.wording import N_
-from services.users.addresses import PostalAddress
-from services.web.paging import Page
+from services.shared.web.paging import Page
 
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 _OPEN_RETURNS = (ReturnState.REQUESTED, ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
@@ -97,7 +106,7 @@ class OrderView(Struct, frozen=True):
     @staticmethod
     def to_come(one: ReturnBody) -> Pieces:
         """Return the pieces of an open return that have not arrived."""
-        return _pieces(without(one.lines, one.arrived)) if one.state in _OPEN_RETURNS else {}
+        return _pieces(without(one.lines, one.received)) if one.state in _OPEN_RETURNS else {}
 
     @staticmethod
     def goods(shipment: ShipmentBody) -> Pieces:

@@ -20,8 +20,8 @@ import i18naddress
 from babel import Locale, UnknownLocaleError, dates, numbers, units
 from babel.messages import mofile, pofile
 
-from services.payments.currencies import MINOR_DIGITS
-from services.users.addresses import COUNTRIES, PostalAddress
+from services.contracts.addresses import COUNTRIES, PostalAddress
+from services.contracts.currencies import MINOR_DIGITS
 
 CATALOGUES: Final = Path(__file__).parent / "locale"
 LANGUAGES: Final = ("en", *sorted(path.stem for path in CATALOGUES.glob("*.po")))

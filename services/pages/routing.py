@@ -32,7 +32,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from msgspec import Struct
 
 import kvstore
-from services.catalogue.pictures import PICTURE_BYTES_MAX
+from services.contracts.catalogue import PICTURE_BYTES_MAX
 from services.pages.backend import Refusal
 from services.pages.cookie import Cookies, Memory
 from services.pages.live import Streams
@@ -40,13 +40,13 @@ from services.pages.reader import LANGUAGES
 from services.pages.rendering import View, read_style
 from services.pages.sent_forms import SentForms
 from services.pages.visit import Site, Visit
-from services.problems import Problem
-from services.web.answers import NOTES
-from services.web.bodies import BODY_BYTES_MAX
-from services.web.client_addresses import counted_client
-from services.web.in_flight import read_body
-from services.web.limits import Limit
-from services.web.serve import is_loopback
+from services.shared.problems import Problem
+from services.shared.web.answers import NOTES
+from services.shared.web.bodies import BODY_BYTES_MAX
+from services.shared.web.client_addresses import counted_client
+from services.shared.web.in_flight import read_body
+from services.shared.web.limits import Limit
+from services.shared.web.serve import is_loopback
 
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]

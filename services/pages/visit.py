@@ -13,15 +13,15 @@ import aiohttp
 from aiohttp import web
 from msgspec import Struct
 
+from services.contracts.users import SessionBody
 from services.pages.backend import Refusal, Reply, Service, wrong_field
 from services.pages.cookie import Memory, SignedIn
 from services.pages.reader import Reader
-from services.private_files import Renewed
-from services.users.bodies import SessionBody
-from services.web.answers import NOTES, REQUEST_ID_HEADER
-from services.web.client_addresses import HEADER as FORWARDED_FOR
-from services.web.client_addresses import client_address, user_agent
-from services.web.tokens import Role
+from services.shared.private_files import Renewed
+from services.shared.web.answers import NOTES, REQUEST_ID_HEADER
+from services.shared.web.client_addresses import HEADER as FORWARDED_FOR
+from services.shared.web.client_addresses import client_address, user_agent
+from services.shared.web.tokens import Role
 
 # An access token is replaced this long before its end. So it does not expire between the calls of one page.
 _RENEW_BEFORE_S: Final = 60.0

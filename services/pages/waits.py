@@ -7,8 +7,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from services.orders.bodies import OrderBody
-from services.orders.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
+from services.contracts.orders import OrderBody
+from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
 from services.pages.order_view import OrderView, open_pieces, uncaptured
 from services.pages.reader import Reader
 from services.pages.wording import N_

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from services.pages.backend import Refusal
-from services.problems import FieldError
+from services.shared.problems import FieldError
 
 
 def N_(message: str) -> str:  # noqa: N802  # gettext's name for this
@@ -105,12 +105,12 @@ ATTENTION: Final = {
     "money_came_back": N_("Money that the customer got back has returned to the shop. Check the refunds."),
     "address_erased": N_("The customer's address is erased. Cancel the pieces that are not shipped."),
 }
-STEP_KINDS: Final = {
+JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
     "refund": N_("Send a refund to the provider"),
     "expire": N_("End an unpaid order"),
     "forget-customer": N_("Remove an erased customer from the orders"),
-    "look-at-payments": N_("Compare payments with the provider's books"),
+    "reconcile": N_("Compare payments with the provider's books"),
     "users.forget-activity": N_("Remove the activity of an erased customer"),
     "users.mail": N_("Send a mail"),
 }

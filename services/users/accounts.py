@@ -15,11 +15,12 @@ import msgspec
 import structlog
 
 import kvstore
-from services.problems import Problem
-from services.store.audit_log import AuditLog, Origin
-from services.store.ids import Ids
-from services.store.personal_data import personal_data
-from services.store.records import record_of, write
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import Ids
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import record_of, write
+from services.shared.web.tokens import Caller, Role
 from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import (
     AccountSnapshot,
@@ -32,9 +33,9 @@ from services.users.credentials import (
     write_user,
     wrong_password,
 )
-from services.users.email_index import EmailKeys, email_keys
+from services.users.email_index import email_key, owner_of
 from services.users.emails import checked_email, normalise_email
-from services.users.mail_steps import NOTICE_PASSWORD, ask_for_mail
+from services.users.mail_jobs import NOTICE_PASSWORD, ask_for_mail
 from services.users.passwords import Passwords, check_password
 from services.users.records import (
     StoredUser,
@@ -47,7 +48,6 @@ from services.users.records import (
 )
 from services.users.sessions import Granted, Sessions
 from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
-from services.web.tokens import Caller, Role
 
 # An attempt fails only if two processes drew the same id, or if the account changed meanwhile. Eight in a row never do.
 _ATTEMPTS_MAX: Final = 8
@@ -105,21 +105,20 @@ class Accounts:
                 password_changed_ms=now,
                 is_email_confirmed=role is not Role.CUSTOMER,
             )
-            index = await email_keys(self._store, email)
+            index = await email_key(self._store, email)
             result = await self._store.txn(
                 compare=account_absent(user, index),
                 success=[
                     *await account_puts(self._store, user, index),
                     *await self._audit.puts(Action.REGISTERED, origin, user.id, details),
                 ],
-                failure=[kvstore.Range(key) for key in index.keys],
+                failure=[kvstore.Range(index)],
             )
             if result.succeeded:
                 return user
             personal_data(self._store).forget(user.id)
             if any(record_of(found) is not None for found in result.ranges):
                 raise Problem("email_taken", "Sign in, or register with another email")
-            await personal_data(self._store).look()  # perhaps somebody has just begun to encrypt
         raise RuntimeError(f"no free user id after {_ATTEMPTS_MAX} draws")
 
     async def sign_in(
@@ -259,10 +258,10 @@ class Accounts:
                 raise
         password_hash = await self._passwords.hash(password)
 
-        index = await email_keys(self._store, email)
+        index = await email_key(self._store, email)
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
-            owner = await index.owner(txn)
+            owner = await owner_of(txn, index)
             if owner is None:
                 raise Problem("contended", "The account was just erased; run this again")
             before = (await read_user(self._store, txn, owner)).user
@@ -282,19 +281,19 @@ class Accounts:
         return user
 
 
-def account_absent(user: User, index: EmailKeys) -> list[kvstore.Compare]:
-    """Return compares that hold if the email of `user` is free and the id was never used. `index` has the keys of the
+def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
+    """Return compares that hold if the email of `user` is free and the id was never used. `index` is the key of the
     email."""
-    return [*index.free, kvstore.absent(user_key(user.id)), kvstore.absent(erased_key(user.id))]
+    return [kvstore.absent(index), kvstore.absent(user_key(user.id)), kvstore.absent(erased_key(user.id))]
 
 
-async def account_puts(store: kvstore.Client, user: User, index: EmailKeys) -> list[kvstore.Put]:
+async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Put]:
     """Return the writes of a new account: its key, its record and its index entries."""
     personal = personal_data(store)
     return [
         *await personal.new_key(user.id),
         kvstore.Put(user_key(user.id), await personal.encode(user, user.id)),
-        kvstore.Put(index.keys[0], b"%d" % user.id),
+        kvstore.Put(index, b"%d" % user.id),
         kvstore.Put(newest_key(user.id), b""),
         kvstore.Put(role_key(user.role, user.id), b""),
     ]

@@ -9,23 +9,19 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.problems import Problem
-from services.store.audit_log import AuditLog, Origin
-from services.store.ids import Ids, Timestamp
-from services.store.personal_data import personal_data
-from services.store.records import body_of, write
-from services.users.addresses import AddressInput, PostalAddress, checked_address
+from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.users import AddressBody
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import Ids
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import body_of, write
+from services.shared.web.paging import Page, PageQuery, page_of
 from services.users.audit_log import Action
 from services.users.credentials import read_user
 from services.users.records import Address, address_key, addresses_of
-from services.web.paging import Page, PageQuery, page_of
 
 ADDRESSES_MAX: Final = 20  # homes, offices, relatives
-
-
-class AddressBody(PostalAddress, frozen=True):
-    id: int
-    created_at: Timestamp
 
 
 class StoredAddress(Struct, frozen=True):

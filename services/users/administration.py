@@ -4,8 +4,8 @@ An admin's account cannot be blocked or erased. Another admin has to take the ro
 it. So there is always an admin who can sign in. A new role or a block ends all sessions of the account. Within ten
 seconds, no service accepts an access token with the old role any more.
 
-Each change takes effect only while the session of the admin lasts (`services/store/sessions.py`). So an admin who has
-lost the role cannot make another one in these ten seconds.
+Each change takes effect only while the session of the admin lasts (`services/shared/store/sessions.py`). So an admin
+who has lost the role cannot make another one in these ten seconds.
 
 Anybody can register with any email. So more rights go only to an account whose email is confirmed: the owner of the
 mailbox has set the password, and everybody else was signed out at that moment.
@@ -19,11 +19,13 @@ import msgspec
 from msgspec import Meta
 
 import kvstore
-from services.problems import Problem, parameter_problem
-from services.store.audit_log import AuditLog, StaffRequest
-from services.store.personal_data import personal_data
-from services.store.records import read_keys, write
-from services.store.sessions import check_session
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.audit_log import AuditLog, StaffRequest
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import read_keys, write
+from services.shared.store.sessions import check_session
+from services.shared.web.paging import Page, PageQuery, page_of
+from services.shared.web.tokens import Role
 from services.users.accounts import move_role
 from services.users.audit_log import Action
 from services.users.credentials import read_user, write_user
@@ -36,8 +38,6 @@ from services.users.records import (
     user_of_index,
 )
 from services.users.sessions import Sessions
-from services.web.paging import Page, PageQuery, page_of
-from services.web.tokens import Role
 
 # The roles, from the fewest rights to the most.
 _BY_RIGHTS: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)

@@ -6,17 +6,20 @@ from functools import partial
 
 from aiohttp import web
 
-from services.problems import Problem, field_problem
-from services.store.ids import Id
-from services.store.records import body_of
-from services.users.address_list import AddressBody
-from services.users.addresses import AddressInput
+from services.contracts.addresses import AddressInput
+from services.contracts.users import AccountBody, AddressBody, ErasureBody
+from services.shared.problems import Problem, field_problem
+from services.shared.store.ids import Id
+from services.shared.store.records import body_of
+from services.shared.web.answers import NOTES, json_response
+from services.shared.web.client_addresses import origin_of
+from services.shared.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
+from services.shared.web.etags import check_match, etag, tagged_response
+from services.shared.web.paging import Page, PageQuery
 from services.users.audit_log import ActivityBody
 from services.users.bodies import (
     AcceptedBody,
-    AccountBody,
     EmailInput,
-    ErasureBody,
     ErasureInput,
     PasswordInput,
     ProfileInput,
@@ -27,11 +30,6 @@ from services.users.credentials import no_account
 from services.users.erasure import ExportBody
 from services.users.records import encode
 from services.users.service import UserService
-from services.web.answers import NOTES, json_response
-from services.web.client_addresses import origin_of
-from services.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
-from services.web.etags import check_match, etag, tagged_response
-from services.web.paging import Page, PageQuery
 
 _PASSWORD_PROBLEMS = ("wrong_password", "sign_in_throttled", "not_found")
 
@@ -68,7 +66,7 @@ class AccountApi:
             raise Problem("not_found", "There is no such user, or you may not read it")
         user = stored.user
         if call.caller.user_id != id:
-            await self._audit.look(call.staff, id)
+            await self._audit.record_view(call.staff, id)
         return tagged_response(call.request, encode(UserBody(user.id, user.name, user.age)), stored.revision)
 
 

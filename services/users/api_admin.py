@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from services.store.ids import Id
-from services.store.records import body_of
+from services.contracts.users import AccountForStaffBody
+from services.shared.store.ids import Id
+from services.shared.store.records import body_of
+from services.shared.web.answers import json_response
+from services.shared.web.endpoints import Access, Call, delete, get, put
+from services.shared.web.etags import tagged_response
+from services.shared.web.paging import Page
 from services.users.administration import UsersQuery
 from services.users.audit_log import AuditEntryBody, AuditQuery
-from services.users.bodies import AccountForStaffBody, BlockInput, EndedBody, RoleInput
+from services.users.bodies import BlockInput, EndedBody, RoleInput
 from services.users.credentials import no_account
 from services.users.records import User, encode
 from services.users.service import UserService
-from services.web.answers import json_response
-from services.web.endpoints import Access, Call, delete, get, put
-from services.web.etags import tagged_response
-from services.web.paging import Page
 
 
 class AdminApi:
@@ -32,7 +33,7 @@ class AdminApi:
         Newest first. With `email`, the page has the one account with this email, or none.
         """
         page = await self._administration.page(query)
-        await self._audit.look(call.staff, *(user.id for user in page.data))
+        await self._audit.record_view(call.staff, *(user.id for user in page.data))
         return json_response(encode(page.showing(body_of(AccountForStaffBody, user) for user in page.data)))
 
     @get("/v1/users/{id}", {200: AccountForStaffBody, 304: None}, access=Access.STAFF)
@@ -41,7 +42,7 @@ class AdminApi:
         stored = await self._accounts.read(id)
         if stored is None:
             raise no_account()
-        await self._audit.look(call.staff, id)
+        await self._audit.record_view(call.staff, id)
         return tagged_response(call.request, encode(body_of(AccountForStaffBody, stored.user)), stored.revision)
 
     @put(
@@ -89,7 +90,7 @@ class AdminApi:
         """
         page = await self._log.page(query)
         shown = {entry.subject for entry in page.data if entry.subject is not None}
-        await self._audit.look(call.staff, *sorted(query.customers | shown))
+        await self._audit.record_view(call.staff, *sorted(query.customers | shown))
         return json_response(encode(page))
 
 

@@ -8,9 +8,14 @@ from aiohttp import web
 from msgspec import Meta
 
 import kvstore
-from services.problems import Problem
-from services.store.ids import now_ms
-from services.store.records import body_of
+from services.contracts.users import SessionBody, SessionItem, SessionList
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
+from services.shared.store.records import body_of
+from services.shared.web.answers import NOTES, json_response
+from services.shared.web.client_addresses import origin_of
+from services.shared.web.endpoints import Access, Call, delete, get, post
+from services.shared.web.tokens import TOKEN_TTL_S
 from services.users.bodies import (
     AcceptedBody,
     Credentials,
@@ -19,17 +24,10 @@ from services.users.bodies import (
     RefreshInput,
     ResetInput,
     ResetRequest,
-    SessionBody,
-    SessionItem,
-    SessionList,
 )
 from services.users.records import encode
 from services.users.service import UserService
 from services.users.sessions import GRACE_S, Granted
-from services.web.answers import NOTES, json_response
-from services.web.client_addresses import origin_of
-from services.web.endpoints import Access, Call, delete, get, post
-from services.web.tokens import TOKEN_TTL_S
 
 SessionId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 

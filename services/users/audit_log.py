@@ -1,11 +1,11 @@
 """Reads the audit log: all of it for admins, and the events of one account for its owner.
 
-`services/store/audit_log.py` writes the log, and has the rules. `Action` has the events of accounts. The work of staff
-is named after the endpoint, as the API document names it: `refund_order`.
+`services/shared/store/audit_log.py` writes the log, and has the rules. `Action` has the events of accounts. The work of
+staff is named after the endpoint, as the API document names it: `refund_order`.
 
 One index gives the candidates for a page: the one of a thing, the one of an account, or the log itself. If the query
 has a period, only this part is read. Then the other conditions are checked against each entry. A page ends after
-`LOOKED_AT_MAX` candidates. So it may have fewer entries than were asked for, and its cursor continues after them.
+`SCANNED_MAX` candidates. So it may have fewer entries than were asked for, and its cursor continues after them.
 
 Attempts that a throttle refused have no entries. Otherwise an attacker could make the service write without limit.
 """
@@ -18,14 +18,14 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 
 import kvstore
-from services.store.audit_log import AUDIT, AuditEntry, Origin, about, activity_of, after_moment, outline_entry
-from services.store.ids import ID_MAX, Moment, Timestamp
-from services.store.personal_data import personal_data
-from services.store.records import body_of, read_keys
-from services.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of, page_of
+from services.shared.store.audit_log import AUDIT, AuditEntry, Origin, about, activity_of, after_moment, outline_entry
+from services.shared.store.ids import ID_MAX, Moment, Timestamp
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import body_of, read_keys
+from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of, page_of
 
 # Candidates that are read for one page, if the index alone cannot decide.
-LOOKED_AT_MAX: Final = 500
+SCANNED_MAX: Final = 500
 _READ_AT_ONCE: Final = 100  # an entry has some kilobytes at most, so they fit into one result of the store
 
 
@@ -143,9 +143,11 @@ class AuditPages:
         """Return a page of the entries that meet the query, the newest first. Raises `Problem` `invalid_parameter`."""
         index, decides_all = _index_of(query)
         start, end = _bounds(index, query)
-        look_at = query.limit if decides_all else LOOKED_AT_MAX
-        found = () if start >= end else (await self._store.range(start, end, limit=look_at + 1, keys_only=True)).records
-        names = [record.key[len(index) :] for record in found[:look_at]]
+        scan_limit = query.limit if decides_all else SCANNED_MAX
+        found = (
+            () if start >= end else (await self._store.range(start, end, limit=scan_limit + 1, keys_only=True)).records
+        )
+        names = [record.key[len(index) :] for record in found[:scan_limit]]
         chosen: list[bytes] = []
         looked_at = 0
         while looked_at < len(names) and len(chosen) < query.limit:

@@ -6,12 +6,11 @@ from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct
 
-from services.store.ids import Timestamp
-from services.users.mail_steps import TOKEN_CHARS_MAX
+from services.shared.web.bodies import Name, RequestBody, Text
+from services.shared.web.tokens import Role
+from services.users.mail_jobs import TOKEN_CHARS_MAX
 from services.users.passwords import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN
 from services.users.sessions import REFRESH_TOKEN_CHARS_MAX
-from services.web.bodies import Name, RequestBody, Text
-from services.web.tokens import Role
 
 # This is an approximation for the API document. `checked_email` decides which emails are valid.
 Email = Annotated[
@@ -103,58 +102,10 @@ class BlockInput(RequestBody, frozen=True):
     reason: Text
 
 
-class AccountBody(Struct, frozen=True):
-    id: int
-    email: str
-    name: str
-    age: int
-    role: Role
-    created_at: Timestamp
-
-
 class UserBody(Struct, frozen=True):
     id: int
     name: str
     age: int
-
-
-class AccountForStaffBody(AccountBody, frozen=True):
-    is_blocked: bool
-    blocked_reason: str
-
-
-class SessionBody(Struct, frozen=True):
-    """Tokens of a session. `expires_in` says for how many seconds the access token is valid, `refresh_expires_in` for
-    how many the refresh token."""
-
-    access_token: str
-    token_type: str
-    expires_in: int
-    user_id: int
-    refresh_token: str
-    refresh_expires_in: int
-    session_id: str
-
-
-class SessionExport(Struct, frozen=True, rename={"refreshed_at": "last_used_at"}):
-    id: str
-    created_at: Timestamp
-    refreshed_at: Timestamp
-    expires_at: Timestamp
-    address: str
-    user_agent: str
-
-
-class SessionItem(SessionExport, frozen=True):
-    is_current: bool
-
-
-class SessionList(Struct, frozen=True):
-    """All sessions: at most twenty, so there is only one page."""
-
-    data: list[SessionItem]
-    has_more: bool = False
-    next_cursor: str | None = None
 
 
 class EndedBody(Struct, frozen=True):
@@ -165,13 +116,3 @@ class AcceptedBody(Struct, frozen=True):
     """The request was accepted. The answer does not tell whether a mail is sent."""
 
     status: str = "accepted"
-
-
-class ErasureBody(Struct, frozen=True):
-    """The account is erased. By `free_by` all copies of it are gone, also in backups. Only unfinished orders may keep a
-    delivery address for longer. By `orders_free_by` these addresses are gone as well."""
-
-    id: int
-    erased_at: Timestamp
-    free_by: Timestamp
-    orders_free_by: Timestamp

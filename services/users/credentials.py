@@ -8,14 +8,15 @@ from typing import Final
 from msgspec import Struct
 
 import kvstore
-from services.problems import Problem, field_problem
-from services.store.audit_log import AuditLog, Origin
-from services.store.personal_data import key_reads, personal_data
-from services.store.records import read_keys, record_of, revision_of, write
-from services.store.sessions import sessions_of
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.personal_data import key_reads, personal_data
+from services.shared.store.records import read_keys, record_of, revision_of, write
+from services.shared.store.sessions import sessions_of
+from services.shared.web.client_addresses import counted_address
 from services.users.audit_log import Action
-from services.users.email_index import email_keys
-from services.users.emails import names_of, normalise_email
+from services.users.email_index import email_key
+from services.users.emails import index_name, normalise_email
 from services.users.passwords import Passwords
 from services.users.records import (
     NOBODY,
@@ -35,7 +36,6 @@ from services.users.throttle import (
     account_name,
     address_name,
 )
-from services.web.client_addresses import counted_address
 
 _KNOWN_MAX: Final = 20  # homes, offices and carriers of the last months
 
@@ -97,12 +97,11 @@ class Credentials:
 
         Makes three requests to the store, also for an unknown email: one reads the email and the counts, one reads the
         account, and one raises the counts."""
-        name = await account_name(self._store, names_of(email)[0])
-        index = (await email_keys(self._store, email)).keys
+        name = await account_name(self._store, index_name(email))
+        index = await email_key(self._store, email)
         possible = await _counts(self._store, name, origin, ())
-        found = await read_keys(self._store, [*index, *(count.key for count in possible)])
-        owners, records = found[: len(index)], found[len(index) :]
-        seen = await self._read(next((int(owner.value) for owner in owners if owner is not None), NOBODY))
+        owner, *records = await read_keys(self._store, [index, *(count.key for count in possible)])
+        seen = await self._read(int(owner.value) if owner is not None else NOBODY)
         stored = seen.stored
         counts = await _counts(self._store, name, origin, seen.addresses)
         counted = dict(zip(possible, records, strict=True))

@@ -5,9 +5,9 @@ quotes. This address is stored, shown, and used for mails. So a mail cannot reac
 checked.
 
 `normalise_email` returns the same name for all spellings of an address. Two accounts cannot have the same name, and
-attempts to sign in are counted by it. It accepts any text, because older versions stored some invalid addresses.
+attempts to sign in are counted by it. It accepts any text, because people type anything to sign in.
 
-Other services find an account by its email with `names_of` and `records.email_key`. They need nothing else from here.
+`email_index.py` finds an account by its email.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Final
 
 from email_validator import SPECIAL_USE_DOMAIN_NAMES, EmailNotValidError, ValidatedEmail, validate_email
 
-from services.problems import field_problem
+from services.shared.problems import field_problem
 
 EMAIL_BYTES_MAX: Final = 254  # the longest path of RFC 5321, without its angle brackets
 
-# Some companies use `.local` in their own network, and older versions accepted such addresses. The library's
+# Some companies use `.local` in their own network. The library's
 # documentation says to change this list.
 SPECIAL_USE_DOMAIN_NAMES.remove("local")
 
@@ -55,15 +55,13 @@ def mailbox_of(email: str) -> str:
     return f"{local.partition('+')[0] or local}{at}{domain}"
 
 
-def names_of(email: str) -> tuple[str, ...]:
-    """Return the names that an account with this address may have in the index. The first one is the current form. For
-    domains in other scripts, older versions stored the form that browsers send: `xn--…`."""
+def index_name(email: str) -> str:
+    """Return the name that an account with this address has in the index. A domain in another script has the same name
+    as the form that browsers send for it: `xn--…`."""
     try:
-        valid = _validated(email)
+        return normalise_email(_validated(email).normalized)
     except EmailNotValidError:
-        return (normalise_email(email),)
-    as_browsers_send_it = f"{valid.local_part}@{valid.ascii_domain}"
-    return tuple(dict.fromkeys((normalise_email(valid.normalized), normalise_email(as_browsers_send_it))))
+        return normalise_email(email)
 
 
 def _as_typed(valid: ValidatedEmail) -> str:

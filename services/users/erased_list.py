@@ -4,9 +4,9 @@ back.
 The list is a file on each machine with the user service. It has only ids of users. Every process copies new erasures
 from the store to the file, every `EVERY_S`.
 
-After a restore, the keys of customers are locked (`services/store/personal_data.py`). The first process of the user
-service with a list erases the accounts in it again, and then unlocks the keys. If the file is missing, the keys stay
-locked, and the log says what to do: the machine may be new, and the list is on another one.
+After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
+user service with a list erases the accounts in it again, and then unlocks the keys. If the file is missing, the keys
+stay locked, and the log says what to do: the machine may be new, and the list is on another one.
 
 A service that was down for long has an old list. So every process compares its list with the store from time to time,
 and erases what is still there.
@@ -26,16 +26,16 @@ import structlog
 from msgspec import Struct
 
 import kvstore
-from services.private_files import make_private_directory, private
-from services.problems import Problem
-from services.store.personal_data import PersonalData, personal_data
-from services.store.records import read_keys
+from services.shared.private_files import make_private_directory, private
+from services.shared.problems import Problem
+from services.shared.store.personal_data import PersonalData, personal_data
+from services.shared.store.records import read_keys
 from services.users.erasure import Erasure
 from services.users.records import user_key
 
 ERASED: Final = b"erased-user/"
 EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
-_LOOK_EVERY_S: Final = 3.0  # customers wait that long after a restore
+_POLL_EVERY_S: Final = 3.0  # customers wait that long after a restore
 _UNLOCK_EVERY_S: Final = 24 * 3600.0
 _BATCH: Final = 500  # a transaction may have 1,024 operations
 
@@ -70,9 +70,9 @@ class ErasedList:
         """Wait for `EVERY_S`, or until the store was restored."""
         until_s = time.monotonic() + EVERY_S
         while time.monotonic() < until_s:
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_EVERY_S)
             with contextlib.suppress(kvstore.KvError):
-                await personal_data(self._store).look()
+                await personal_data(self._store).poll()
                 if personal_data(self._store).are_locked and self._path.exists():
                     return
 
@@ -80,7 +80,7 @@ class ErasedList:
         """Erase again what a restore has brought back, and add new erasures to the file. Raises `KvError`, `Problem`
         and OSError."""
         personal = personal_data(self._store)
-        await personal.look()
+        await personal.poll()
         listed = await asyncio.to_thread(self._read)
         if listed is None and personal.are_locked:
             log.error(

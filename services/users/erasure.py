@@ -1,12 +1,12 @@
 """Export and erasure of a user's data.
 
 Erasure
-1. One transaction deletes the customer's key (`services/store/personal_data.py`). So all that was encrypted with it is
-   unreadable at once, also where a copy is left. The transaction also deletes the account, its index entries, sessions,
-   addresses and mailed tokens. It creates `erased-user/{id}`, so that the id is never used again.
-2. A durable step removes network addresses and user agents from the account's entries in the audit log. Entries about
+1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). So all that was encrypted with
+   it is unreadable at once, also where a copy is left. The transaction also deletes the account, its index entries,
+   sessions, addresses and mailed tokens. It creates `erased-user/{id}`, so that the id is never used again.
+2. A durable job removes network addresses and user agents from the account's entries in the audit log. Entries about
    the work of staff stay, because they name the person by id only.
-3. Orders stay. As soon as no access token of the account is valid any more, another step removes the person's data from
+3. Orders stay. As soon as no access token of the account is valid any more, another job removes the person's data from
    them. An unfinished order keeps its delivery address until it has arrived or ended, but at most for
    `Retention.orders_s`.
 
@@ -29,17 +29,20 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.problems import Problem
-from services.store.audit_log import AUDIT, AuditEntry, AuditLog, Origin, activity_of, outline_entry
-from services.store.ids import Timestamp, timestamp
-from services.store.personal_data import PersonalData, customer_key, personal_data
-from services.store.records import body_of, read_keys, write
-from services.store.sessions import sessions_of
-from services.users.address_list import AddressBody
+from services.contracts.jobs import FORGET_CUSTOMER
+from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AUDIT, AuditEntry, AuditLog, Origin, activity_of, outline_entry
+from services.shared.store.ids import Timestamp, timestamp
+from services.shared.store.personal_data import PersonalData, customer_key, personal_data
+from services.shared.store.records import body_of, read_keys, write
+from services.shared.store.sessions import sessions_of
+from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
+from services.shared.work import jobs
+from services.shared.work.jobs import JobRun
 from services.users.audit_log import OPERATOR, Action, ActivityBody, AuditPages, activity_body
-from services.users.bodies import AccountForStaffBody, SessionExport
 from services.users.credentials import Credentials, no_account, read_user, wrong_password
-from services.users.email_index import email_keys
+from services.users.email_index import email_key, remove_email
 from services.users.emails import normalise_email
 from services.users.records import (
     QUEUE,
@@ -63,10 +66,6 @@ from services.users.records import (
 )
 from services.users.sessions import Sessions
 from services.users.throttle import Count, counts_of
-from services.web.tokens import TOKEN_GONE_AFTER_S, Role
-from services.work import steps
-from services.work.kinds import FORGET_CUSTOMER
-from services.work.steps import StepRun
 
 FORGET_KIND: Final = "users.forget-activity"
 
@@ -222,7 +221,7 @@ class Erasure:
         """Erase an account within `txn`. Returns also the ids of the ended sessions."""
         user_id = user.id
         ended = await self._sessions.secure(txn, user_id)
-        await (await email_keys(self._store, user.email)).remove(txn, user_id)
+        await remove_email(txn, await email_key(self._store, user.email), user_id)
         for key in (
             customer_key(user_id),
             user_key(user_id),
@@ -240,8 +239,8 @@ class Erasure:
         free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms))
         erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
         txn.put(erased_key(user_id), encode(erased))
-        forget_activity = steps.put(FORGET_KIND, str(user_id), queue=QUEUE, user=user_id)
-        forget_customer = steps.put(FORGET_CUSTOMER, str(user_id), due_ms=last_copy_ms, by_ms=orders_by_ms)
+        forget_activity = jobs.put(FORGET_KIND, str(user_id), queue=QUEUE, user=user_id)
+        forget_customer = jobs.put(FORGET_CUSTOMER, str(user_id), due_ms=last_copy_ms, by_ms=orders_by_ms)
         write(txn, [forget_activity, forget_customer])
         nowhere = Origin("", "", origin.request_id)
         write(txn, await self._audit.puts(Action.ERASED, nowhere, user_id))
@@ -253,10 +252,10 @@ class Erasure:
         self._sessions.forget(ended)
         return erased
 
-    async def forget_activity(self, run: StepRun) -> None:
-        """Remove the user's traces from the audit log. This handles the durable step after an erasure, and may run
+    async def forget_activity(self, run: JobRun) -> None:
+        """Remove the user's traces from the audit log. This handles the durable job after an erasure, and may run
         twice."""
-        user_id = int(run.step.arguments["user"])
+        user_id = int(run.job.arguments["user"])
         prefix = activity_of(user_id)
         while True:
             found = await self._store.range(prefix=prefix, keys_only=True, limit=_BATCH)

@@ -21,8 +21,8 @@ from typing import Final, Protocol
 import msgspec
 from msgspec import Struct
 
-from services.private_files import make_private_directory, new_file
-from services.web.serve import CannotServe, load_function
+from services.shared.private_files import make_private_directory, new_file
+from services.shared.web.serve import CannotServe, load_function
 
 _SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
 

@@ -13,11 +13,11 @@
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; within two hours |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
 | `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
-| `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/store/audit_log.py` | after 180 days |
-| `customer-key/{id}` | see `services/store/personal_data.py` | at erasure |
+| `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
+| `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
-| `ended-session/{time}/{session}` | see `services/web/ended_sessions.py` | after twenty minutes |
-| `step-users/…` | steps for this service's workers: see `services.work.steps` | when done |
+| `ended-session/{time}/{session}` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
+| `job-users/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
 a record whose user was erased says nothing about a person, even if a copy of it is left somewhere.
@@ -40,18 +40,18 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from services.store.ids import ID_MAX
-from services.store.personal_data import erased_key as erased_key
-from services.store.sealing import Personal, outline
-from services.users.addresses import PostalAddress
-from services.web.tokens import Role
+from services.contracts.addresses import PostalAddress
+from services.shared.store.ids import ID_MAX
+from services.shared.store.personal_data import erased_key as erased_key
+from services.shared.store.sealing import Personal, outline
+from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
 
 USERS: Final = b"user/"
 NEWEST: Final = b"user-newest/"
 ROLES: Final = b"user-role/"
-QUEUE: Final = "users"  # the queue of steps for this service's workers
+QUEUE: Final = "users"  # the queue of jobs for this service's workers
 
 
 class User(Struct, frozen=True, tag_field="v", tag=1):
@@ -127,13 +127,12 @@ class EmailChange(Struct, frozen=True, tag_field="v", tag=1):
 
 class ErasedUser(Struct, frozen=True, tag_field="v", tag=1):
     """An erased account. By `free_by_ms`, history, log and backups hold nothing of it any more, apart from delivery
-    addresses of unfinished orders. By `orders_free_by_ms` these are gone as well; 0, from older versions, means by
-    `free_by_ms`."""
+    addresses of unfinished orders. By `orders_free_by_ms` these are gone as well."""
 
     id: int
     erased_ms: int
     free_by_ms: int
-    orders_free_by_ms: int = 0
+    orders_free_by_ms: int
 
 
 decode_erased = msgspec.json.Decoder(ErasedUser).decode

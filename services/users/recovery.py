@@ -19,13 +19,14 @@ from typing import Final
 import msgspec
 
 import kvstore
-from services.problems import Problem, field_problem
-from services.store.audit_log import AuditLog, Origin
-from services.store.ids import parse_id
-from services.store.leases import SharedLease
-from services.store.personal_data import personal_data
-from services.store.records import revision_of, write
-from services.store.sessions import check_session
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import parse_id
+from services.shared.store.leases import SharedLease
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import revision_of, write
+from services.shared.store.sessions import check_session
+from services.shared.web.tokens import Caller
 from services.users.accounts import Accounts
 from services.users.audit_log import Action
 from services.users.credentials import (
@@ -36,15 +37,15 @@ from services.users.credentials import (
     write_user,
     wrong_password,
 )
-from services.users.email_index import email_keys, find_account
-from services.users.emails import checked_email, mailbox_of, names_of, normalise_email
-from services.users.mail_steps import (
+from services.users.email_index import email_key, find_account, owner_of, remove_email
+from services.users.emails import checked_email, index_name, mailbox_of, normalise_email
+from services.users.mail_jobs import (
     CONFIRM_EMAIL,
     NOTICE_EMAIL,
     RESET,
     TOKEN_TTL_S,
     ask_for_mail,
-    mail_step,
+    mail_job,
     split_token,
 )
 from services.users.passwords import Passwords, check_password
@@ -68,7 +69,6 @@ from services.users.throttle import (
     account_name,
     address_name,
 )
-from services.web.tokens import Caller
 
 _LEASE_FILLS_S: Final = 1800.0
 
@@ -103,12 +103,12 @@ class Recovery:
     async def ask_for_reset(self, email: str, origin: Origin) -> None:
         """Ask a worker to mail a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
         email."""
-        mailbox = await account_name(self._store, mailbox_of(names_of(email)[0]))
+        mailbox = await account_name(self._store, mailbox_of(index_name(email)))
         await self._throttle_mail(origin, mailbox)
         user_id = await find_account(self._store, email) or NOBODY
         secured = revision_of(await self._store.get(secured_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
-        await self._store.txn(success=[mail_step(RESET, user_id, secured=secured), *puts])
+        await self._store.txn(success=[mail_job(RESET, user_id, secured=secured), *puts])
 
     async def reset(self, token: str, new: str, origin: Origin) -> None:
         """Set a new password, and end all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
@@ -169,11 +169,11 @@ class Recovery:
             personal, waiting = personal_data(self._store), await txn.get(email_change_key(user_id))
             if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != mailed.email:
                 raise _invalid()
-            before, after = [await email_keys(self._store, one) for one in (user.email, mailed.email)]
-            if await after.owner(txn) not in (None, user_id):
+            before, after = [await email_key(self._store, one) for one in (user.email, mailed.email)]
+            if await owner_of(txn, after) not in (None, user_id):
                 raise Problem("email_taken", "Sign in to that account, or choose another email")
-            await before.remove(txn, user_id)
-            txn.put(after.keys[0], b"%d" % user_id)
+            await remove_email(txn, before, user_id)
+            txn.put(after, b"%d" % user_id)
             await write_user(
                 self._store, txn, msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False)
             )

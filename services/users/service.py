@@ -9,26 +9,26 @@ from pathlib import Path
 from msgspec import Struct
 
 import kvstore
-from services.store.audit_log import AuditLog
-from services.store.ids import now_ms
-from services.store.records import write
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.ids import now_ms
+from services.shared.store.records import write
+from services.shared.web.limits import Allowance
+from services.shared.web.signing_keys import SigningKeys, rotate
+from services.shared.web.tokens import Role, Tokens
+from services.shared.work.worker import Worker
 from services.users.accounts import Accounts
 from services.users.address_list import PostalAddresses
 from services.users.administration import Administration
 from services.users.audit_log import OPERATOR, Action, AuditPages
 from services.users.credentials import Credentials
 from services.users.erasure import FORGET_KIND, Erasure, Retention
-from services.users.mail_steps import KIND, Mailing
+from services.users.mail_jobs import KIND, Mailing
 from services.users.mailers import FileMailer, Mailer
 from services.users.passwords import Passwords
 from services.users.records import NOBODY, QUEUE, User
 from services.users.recovery import Recovery
 from services.users.sessions import Sessions
 from services.users.throttle import Throttle
-from services.web.limits import Allowance
-from services.web.signing_keys import SigningKeys, rotate
-from services.web.tokens import Role, Tokens
-from services.work.worker import Worker
 
 MAIL_DIRECTORY = "data/mail"
 

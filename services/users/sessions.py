@@ -20,7 +20,7 @@ A session ends when
 - it was not refreshed for `IDLE_S`, or it began `LIFE_S` ago
 - its owner has more than `SESSIONS_MAX`, and this one was refreshed the longest ago
 
-Within ten seconds its access tokens are refused as well: see `services/web/ended_sessions.py`.
+Within ten seconds its access tokens are refused as well: see `services/shared/web/ended_sessions.py`.
 
 Securing an account
 `secure` ends everything that somebody else may still hold of the account: the sessions, mailed tokens, and a change of
@@ -45,13 +45,15 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.problems import Problem
-from services.store.audit_log import AuditLog, Origin
-from services.store.ids import parse_id
-from services.store.leases import SharedLease
-from services.store.personal_data import personal_data
-from services.store.records import write
-from services.store.sessions import check_session, session_key, sessions_of
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import parse_id
+from services.shared.store.leases import SharedLease
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import write
+from services.shared.store.sessions import check_session, session_key, sessions_of
+from services.shared.web.ended_sessions import ended_key
+from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role, Tokens
 from services.users.audit_log import Action
 from services.users.records import (
     Session,
@@ -64,8 +66,6 @@ from services.users.records import (
     secured_key,
     user_key,
 )
-from services.web.ended_sessions import ended_key
-from services.web.tokens import TOKEN_GONE_AFTER_S, Role, Tokens
 
 IDLE_S: Final = 30 * 24 * 3600
 LIFE_S: Final = 365 * 24 * 3600
@@ -140,7 +140,7 @@ class Sessions:
         ended = [one.id for one in (outline_session(record.value) for record in found.records) if one.id != keep]
         await self._end(txn, user_id, ended)
         txn.put(secured_key(user_id), b"")
-        # Older versions of the service do not know that record. They look for these.
+        # These are of no use any more, and hold personal data.
         txn.delete(email_change_key(user_id))
         await txn.delete_range(prefix=mailed_of(user_id))
         return ended

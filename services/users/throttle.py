@@ -21,7 +21,6 @@ part of another transaction. Counters are deleted by their lease.
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
@@ -30,12 +29,12 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.problems import Problem
-from services.store.leases import SharedLease
-from services.store.personal_data import personal_data
-from services.store.records import read_keys, revision_of
+from services.shared.problems import Problem
+from services.shared.store.leases import SharedLease
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import read_keys, revision_of
+from services.shared.web.client_addresses import counted_address
 from services.users.emails import mailbox_of
-from services.web.client_addresses import counted_address
 
 _THROTTLES: Final = b"throttle/"
 _KEPT_S: Final = 3 * 3600.0  # longer than any level needs to sink to zero
@@ -165,8 +164,7 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
 
 async def account_name(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym of an email that names the account in counters. The account need not exist."""
-    pseudonym = await personal_data(store).pseudonym(email)
-    return pseudonym or hashlib.blake2b(email.encode("utf-8", "replace"), digest_size=16).hexdigest()
+    return await personal_data(store).pseudonym(email)
 
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:

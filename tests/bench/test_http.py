@@ -24,9 +24,9 @@ from bench.people import Customer, People
 from bench.results import BenchError, Measurement
 from bench.websystem import SKU, Workload
 from bench.wrk import Wrk
+from services.shared.web.signing_keys import ALGORITHM, SigningKey, SigningKeys
+from services.shared.web.tokens import AUDIENCE, ISSUER, Role, Tokens
 from services.users.records import User
-from services.web.signing_keys import ALGORITHM, SigningKey, SigningKeys
-from services.web.tokens import AUDIENCE, ISSUER, Role, Tokens
 from tests.patience import PATIENCE_S, until
 
 KEY = SigningKey("k1", ALGORITHM, b"0123456789abcdef0123456789abcdef", 0)

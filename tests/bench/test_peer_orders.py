@@ -21,7 +21,7 @@ from bench.peers.web.orders import Line, Orders, Placement
 from bench.people import People
 from bench.results import BenchError
 from bench.websystem import PRICE, SKU, STOCK
-from services.store.ids import Ids
+from services.shared.store.ids import Ids
 from tests.bench.test_http import KEY, Clock, header
 
 

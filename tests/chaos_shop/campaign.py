@@ -3,7 +3,7 @@
 These are violations (`Violation`):
 - a process ends by itself or does not come back, or a service logs an unexpected exception;
 - the shoppers count an error: a wrong answer, or something acknowledged that is not true any more;
-- steps are still due long after the last fault, or were parked for a reason that is not listed;
+- jobs are still due long after the last fault, or were parked for a reason that is not listed;
 - an order cannot be placed, paid and confirmed after the last fault;
 - by the provider's books an order was paid twice, the auditor finds something, or replicas differ.
 
@@ -26,20 +26,20 @@ import aiohttp
 import msgspec
 
 import kvstore
-from services.orders.step_handlers import PARK_REASONS
-from services.store.ids import now_ms
+from services.orders.job_handlers import PARK_REASONS
+from services.shared.store.ids import now_ms
+from services.shared.work.jobs import CLAIMS, JOBS, PARKED, decode_job, decode_parked
 from services.tools.shoppers.client import Broken, GaveUp, Refused
 from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
 from services.tools.shoppers.simulation import Options as ShoppersOptions
 from services.tools.shoppers.simulation import Simulation
-from services.work.steps import CLAIMS, PARKED, STEPS, decode_parked, decode_step
 from tests.chaos.campaign import Promise, Violation
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, lane, victims
 from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.chaos_shop.shop import Shop
 from tests.cluster.harness import ROOT, until
 
-# After many failures a step pauses for five minutes, and further steps follow.
+# After many failures a job pauses for five minutes, and further jobs follow.
 QUIET_WITHIN_S = 420.0
 CONFIRMED_WITHIN_S = 60.0
 AUDIT_WITHIN_S = 300.0
@@ -244,17 +244,17 @@ class Campaign:
             raise Violation("the provider does not come back", f"within {HEAL_WITHIN_S:g} s") from None
 
     async def _quiet(self, store: kvstore.Client, provider: ProviderControl) -> None:
-        """Wait until no step is due or will be retried, no worker is busy, and every webhook is delivered. Steps that
+        """Wait until no job is due or will be retried, no worker is busy, and every webhook is delivered. Jobs that
         are planned for later may stay, such as the expiry of an order. Raises Violation."""
 
         async def is_quiet() -> bool:
             return not await under_way(store) and await provider.look() == 0
 
         try:
-            await until(is_quiet, QUIET_WITHIN_S, "no step is due, and no webhook is pending", poll_s=0.25)
+            await until(is_quiet, QUIET_WITHIN_S, "no job is due, and no webhook is pending", poll_s=0.25)
         except AssertionError as error:
-            steps = (await under_way(store))[:_STORIES_MAX]
-            raise Violation("steps are still due", f"{error}: {steps}") from None
+            jobs = (await under_way(store))[:_STORIES_MAX]
+            raise Violation("jobs are still due", f"{error}: {jobs}") from None
 
     async def _more_orders(self, simulation: Simulation) -> int:
         """Place orders from all accounts in turn, and pay each with a good card. Return how many were confirmed."""
@@ -356,13 +356,13 @@ class Campaign:
 
 
 async def under_way(store: kvstore.Client) -> list[str]:
-    """Return the work that is left for the workers now: steps that are due, will be retried, or are being done."""
+    """Return the work that is left for the workers now: jobs that are due, will be retried, or are being done."""
     now = now_ms()
     found = []
-    async for record in store.scan(prefix=STEPS):
-        step = decode_step(record.value)
-        if step.due_ms <= now or step.attempt:
-            found.append(f"{step.kind} {step.subject}, attempt {step.attempt} [{step.code}]")
+    async for record in store.scan(prefix=JOBS):
+        job = decode_job(record.value)
+        if job.due_ms <= now or job.attempt:
+            found.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
     async for record in store.scan(prefix=CLAIMS, keys_only=True):
         found.append(record.key.decode())
     return found

@@ -13,10 +13,10 @@ from typing import Any
 
 import aiohttp
 
-from services.payments.loading import open_sandbox, sandbox_secrets
+from services.orders.payments.loading import open_sandbox, sandbox_secrets
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS, Failure
 
-_LOOK_EVERY_S = 0.5
+_POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
 # One request in six gets no plain answer, and one webhook in eight is delivered wrongly or late.
 RATES: dict[str, float] = {
@@ -43,7 +43,7 @@ class ProviderControl:
         """Read the counts again and again until cancelled."""
         while True:
             await self.look()
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_EVERY_S)
 
     async def look(self) -> int | None:
         """Read the counts once. Return the number of pending webhooks, or None if the provider does not

@@ -90,8 +90,8 @@ def summary(report: ShopReport) -> list[tuple[str, str, bool]]:
     else:
         rows.append(("shoppers had no errors, and nothing acknowledged is lost", "not read back", False))
     parked = ", ".join(f"{count} × {code}" for code, count in figures.parked.items()) or "none"
-    rows.append(("parked steps have a listed reason", parked, not _violated(report, "parked")))
-    rows.append(("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", not _violated(report, "steps")))
+    rows.append(("parked jobs have a listed reason", parked, not _violated(report, "parked")))
+    rows.append(("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", not _violated(report, "jobs")))
     if audit is not None:
         checked = ", ".join(f"{count} {what}" for what, count in audit["checked"].items())
         rows.append((f"the auditor's {audit['checks']} checks", checked, bool(audit["is_clean"])))

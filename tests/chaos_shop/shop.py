@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from tests.cluster.harness import ClusterProcesses, free_ports, until
-from tests.services.processes import Process, ServiceProcess, WorkerProcess
+from tests.services.helpers.processes import Process, ServiceProcess, WorkerProcess
 
 # Longer than a cold start on two busy cores, or an election while all processes compete for them.
 READY_S = 60.0

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import aiohttp
 
-from services.store.personal_data import SHOP_KEYS
+from services.shared.store.personal_data import SHOP_KEYS
 from tests.chaos_shop.shop import Shop
 from tests.cluster.harness import run_command, until
 from tests.patience import PATIENCE_S
-from tests.services.processes import command
+from tests.services.helpers.processes import command
 
 
 async def shop_for_a_while(shop: Shop, seed: int) -> None:

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.services.processes import Process
+from tests.services.helpers.processes import Process
 
 BRIDGE: Final = "bridge0"
 # The environment variable that `run_apart` sets, and one of its values.

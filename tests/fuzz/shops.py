@@ -19,30 +19,30 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
-from services.apps.orders import Settings as OrdersSettings
-from services.apps.orders import create_app as create_orders
-from services.apps.users import create_app as create_users
-from services.orders.step_handlers import OrderSteps
-from services.payments.provider import Provider
-from services.payments.sandbox import SandboxProvider
-from services.store.ids import now_ms
-from services.store.sessions import session_key
+from services.orders.app import Settings as OrdersSettings
+from services.orders.app import create_app as create_orders
+from services.orders.job_handlers import OrderJobs
+from services.orders.payments.provider import Provider
+from services.orders.payments.sandbox import SandboxProvider
+from services.shared.store.ids import now_ms
+from services.shared.store.sessions import session_key
+from services.shared.web import tokens as access_tokens
+from services.shared.web.app import METRICS
+from services.shared.web.runner import ServiceRunner
+from services.shared.web.signing_keys import SigningKeys
+from services.shared.web.tokens import Role, Tokens
+from services.shared.work.worker import Worker
 from services.tools.audit.run import Report, audit
 from services.tools.sandbox_psp.process import sandbox
 from services.tools.seed.drawings import picture_for
+from services.users.app import create_app as create_users
 from services.users.mailers import FileMailer
 from services.users.records import Session, encode
 from services.users.service import Settings, create_staff
-from services.web import tokens as access_tokens
-from services.web.app import METRICS
-from services.web.runner import ServiceRunner
-from services.web.signing_keys import SigningKeys
-from services.web.tokens import Role, Tokens
-from services.work.worker import Worker
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
-from tests.services.programs import as_program, with_programs
-from tests.services.psp import API_KEY, WEBHOOK_SECRET, psp_options
+from tests.services.helpers.programs import as_program, with_programs
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.stores import embedded_store
 
 SERVICES: Final = ("users", "orders")
@@ -97,8 +97,8 @@ class FuzzedShop:
             self._store = store
             self._provider = SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=10.0)
             workers_store = as_program(store, "worker")
-            steps = OrderSteps(workers_store, open_provider(session))
-            working = asyncio.create_task(Worker(workers_store, steps.handlers, also_parked=steps.also_parked).run())
+            jobs = OrderJobs(workers_store, open_provider(session))
+            working = asyncio.create_task(Worker(workers_store, jobs.handlers, also_parked=jobs.also_parked).run())
             stack.push_async_callback(_stop, working)
             await self._open_accounts(store)
             await self._fill()

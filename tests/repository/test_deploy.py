@@ -25,11 +25,11 @@ from kvstore.server.metrics import registry_of
 from kvstore.server.native import NativeStats
 from kvstore.system.meters import Meter
 from services.__main__ import main as services
-from services.web.metrics import Metrics
-from services.web.runner import GRACE_S
-from services.work.metrics import WorkMetrics
+from services.shared.web.metrics import Metrics
+from services.shared.web.runner import GRACE_S
+from services.shared.work.metrics import WorkMetrics
 from tests.imports import ROOT
-from tests.services.services_page import documents
+from tests.services.helpers.services_page import documents
 
 DEPLOY = ROOT / "deploy"
 UNITS = DEPLOY / "systemd"

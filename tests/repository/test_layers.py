@@ -31,25 +31,16 @@ KVSTORE = {
     "cli": GROUND | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
     "": GROUND | {"client", "embedded", "system.certificates", "system.https"},
 }
-SHARED = {"problems", "private_files", "strict_json", "store", "web"}
-# Records and states are data. So a room may read those of a room above it.
+BASE = {"shared", "contracts"}
 SERVICES = {
-    "problems": set(),
-    "private_files": set(),
-    "options": set(),
-    "strict_json": set(),
-    "store": {"problems", "private_files"},
-    "web": {"problems", "strict_json", "store"},
-    "work": SHARED,
-    "payments": SHARED,
-    "users": SHARED | {"work"},
-    "catalogue": SHARED | {"payments"},
-    "carts": SHARED | {"catalogue", "orders.records", "orders.states"},
-    "orders": SHARED | {"work", "payments", "users", "catalogue", "carts"},
-    "pages": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders"},
-    "apps": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
-    "tools": SHARED | {"work", "payments", "users", "catalogue", "carts", "orders", "pages"},
-    "__main__": SHARED | {"options", "payments", "users", "catalogue", "apps", "tools"},
+    "shared": set(),
+    "contracts": {"shared"},
+    "users": BASE,
+    # The single modules are couplings that are still to be cut.
+    "orders": BASE | {"users.email_index", "users.emails"},
+    "pages": BASE | {"orders"},
+    "tools": BASE | {"users", "orders", "pages"},
+    "__main__": BASE | {"users", "orders", "pages", "tools"},
 }
 
 OUTSIDE_WORLD = {
@@ -104,7 +95,7 @@ def test_the_page_shows_the_floors(package: str, rooms: dict[str, set[str]]) -> 
     for room, below in rooms.items():
         floor = floors.get(room or "__init__", 1)
         for name in below:
-            if name not in {"orders.records", "orders.states"}:
+            if name not in {"users.email_index", "users.emails"}:
                 lower = floors.get(name.partition(".")[0] or "__init__", 1)
                 assert lower < floor, f"the page does not show {name} below {room}"
 

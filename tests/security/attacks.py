@@ -60,14 +60,14 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
     ),
     "filled-log": ("kvstore/server/test_screening.py",),
-    "slow-clients": ("services/test_slow_clients.py",),
+    "slow-clients": ("services/shared/web/test_slow_clients.py",),
     "hidden-request": (
-        "services/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",
+        "services/shared/web/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",
     ),
     "costly-requests": (
-        "services/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
-        "services/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
-        "services/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
+        "services/shared/web/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
+        "services/shared/web/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
+        "services/shared/web/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
         "kvstore/protocol/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
     ),
     "endless-work": ("kvstore/test_work.py", "costs/test_slice.py"),
@@ -76,17 +76,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
     ),
     "many-addresses": (
-        "services/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
-        "services/test_clients.py::test_the_address_of_a_client",
-        "services/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
+        "services/shared/web/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
+        "services/shared/web/test_clients.py::test_the_address_of_a_client",
+        "services/shared/web/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
     ),
     "metrics": (
-        "services/test_web.py::test_clients_get_no_metrics",
+        "services/shared/web/test_web.py::test_clients_get_no_metrics",
         "services/test_service_process.py::test_metrics_need_a_port_of_their_own",
     ),
     "open-port": (
         "services/test_service_process.py::test_a_public_address_needs_insecure",
-        "services/test_https.py::test_https_everywhere_and_http_only_on_loopback",
+        "services/shared/web/test_https.py::test_https_everywhere_and_http_only_on_loopback",
     ),
     # a node that is not a voter
     "no-member": (
@@ -106,31 +106,31 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # a disk or a backup
     "other-users": ("kvstore/system/test_private.py", "kvstore/cli/test_certs.py::test_nobody_else_can_read_a_key"),
     "forged-token": (
-        "services/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
-        "services/test_tokens.py::test_a_key_signs_tokens_for_a_day",
-        "services/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
+        "services/shared/web/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
+        "services/shared/web/test_tokens.py::test_a_key_signs_tokens_for_a_day",
+        "services/shared/web/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
     ),
     "stored-secrets": (
-        "services/test_users.py::test_only_the_argon2id_hash_of_a_password_is_stored",
-        "services/test_sessions.py::test_only_hashes_of_refresh_tokens_are_kept",
+        "services/users/test_users.py::test_only_the_argon2id_hash_of_a_password_is_stored",
+        "services/users/test_sessions.py::test_only_hashes_of_refresh_tokens_are_kept",
     ),
     "customer-data": (
-        "services/test_personal_data.py::test_no_copy_of_the_data_names_a_customer",
-        "services/test_personal_data.py::test_a_record_is_read_with_its_own_key_only",
+        "services/shared/store/test_personal_data.py::test_no_copy_of_the_data_names_a_customer",
+        "services/shared/store/test_personal_data.py::test_a_record_is_read_with_its_own_key_only",
     ),
     "erased-customer": (
-        "services/test_personal_data.py::test_a_restored_backup_does_not_bring_an_erased_customer_back",
+        "services/shared/store/test_personal_data.py::test_a_restored_backup_does_not_bring_an_erased_customer_back",
     ),
     # a stolen secret
-    "old-token": ("services/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
-    "copied-token": ("services/test_sessions.py::test_a_reused_token_ends_its_session",),
-    "late-mail": ("services/test_takeovers.py::test_mails_from_before_an_account_was_secured_give_nothing",),
+    "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
+    "copied-token": ("services/users/test_sessions.py::test_a_reused_token_ends_its_session",),
+    "late-mail": ("services/users/test_takeovers.py::test_mails_from_before_an_account_was_secured_give_nothing",),
     "guessing": (
-        "services/test_throttle.py::test_a_guesser_locks_out_only_the_own_address",
-        "services/test_throttle.py::test_one_address_over_many_accounts",
-        "services/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
+        "services/users/test_throttle.py::test_a_guesser_locks_out_only_the_own_address",
+        "services/users/test_throttle.py::test_one_address_over_many_accounts",
+        "services/users/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
     ),
-    "known-secret": ("services/test_secrets.py",),
+    "known-secret": ("services/shared/test_secrets.py",),
     "ended-secret": (
         "kvstore/server/test_access.py::test_watches_and_connections_end_with_their_right",
         "kvstore/server/test_access.py::test_a_secret_is_replaced_while_its_programs_go_on",
@@ -150,13 +150,13 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "old-subscriber": ("kvstore/gateway/test_ended_rights.py",),
     "replaced-file": (
-        "services/test_renewed_secrets.py",
+        "services/shared/test_renewed_secrets.py",
         "kvstore/server/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",
     ),
     "shown-secret": (
         "kvstore/client/test_url.py::test_an_error_does_not_repeat_a_secret",
         "kvstore/client/test_url.py::test_a_malformed_access_key_is_refused_without_its_secret",
-        "services/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
+        "services/shared/web/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
     ),
     # staff
     "former-staff": (
@@ -164,41 +164,43 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_lost_rights.py::test_blocked_staff_can_change_no_price",
         "services/test_lost_rights.py::test_a_repeated_command_of_former_staff_is_not_answered",
     ),
-    "promotion": ("services/test_administration.py::test_each_role_has_its_rights",),
-    "free-cup": ("services/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
+    "promotion": ("services/users/test_administration.py::test_each_role_has_its_rights",),
+    "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
     "curiosity": (
-        "services/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",
+        "services/shared/store/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",
         "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",
     ),
-    "no-traces": ("services/test_audit_log.py::test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased",),
+    "no-traces": (
+        "services/shared/store/test_audit_log.py::test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased",
+    ),
     # a customer
     "other-customers": (
-        "services/test_around_orders.py::test_parts_of_another_users_order_are_not_found",
-        "services/test_carts.py::test_another_users_cart_is_not_found",
-        "services/test_users.py::test_another_users_account_is_not_found",
+        "services/orders/test_around_orders.py::test_parts_of_another_users_order_are_not_found",
+        "services/orders/checkout/test_carts.py::test_another_users_cart_is_not_found",
+        "services/users/test_users.py::test_another_users_account_is_not_found",
     ),
-    "early-account": ("services/test_takeovers.py::test_only_the_owner_of_a_mailbox_gets_rights",),
-    "fill-the-store": ("services/test_allowance.py",),
+    "early-account": ("services/users/test_takeovers.py::test_only_the_owner_of_a_mailbox_gets_rights",),
+    "fill-the-store": ("services/shared/web/test_allowance.py",),
     "full-store": (
-        "services/test_full_store.py::test_what_exists_can_be_used_and_ended_while_the_store_is_full",
-        "services/test_full_store.py::test_a_service_is_not_ready_while_the_store_is_full",
+        "services/shared/store/test_full_store.py::test_what_exists_can_be_used_and_ended_while_the_store_is_full",
+        "services/shared/store/test_full_store.py::test_a_service_is_not_ready_while_the_store_is_full",
     ),
-    "bait": ("services/test_mails.py",),
+    "bait": ("services/users/test_mails.py",),
     "who-is-here": (
-        "services/test_users.py::test_wrong_password_and_unknown_email_look_alike",
-        "services/test_users.py::test_wrong_password_and_unknown_email_need_the_same_work",
-        "services/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
+        "services/users/test_users.py::test_wrong_password_and_unknown_email_look_alike",
+        "services/users/test_users.py::test_wrong_password_and_unknown_email_need_the_same_work",
+        "services/users/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
     ),
     "foreign-form": (
-        "pages/test_safety.py::test_another_site_cannot_send_a_form",
-        "pages/test_safety.py::test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine",
+        "services/pages/test_safety.py::test_another_site_cannot_send_a_form",
+        "services/pages/test_safety.py::test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine",
     ),
-    "planted-script": ("pages/test_safety.py::test_the_words_of_a_stranger_never_become_a_script",),
-    "closed-pages": ("pages/test_safety.py::test_each_visitor_gets_only_the_pages_of_the_role",),
-    "false-payment": ("services/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
+    "planted-script": ("services/pages/test_safety.py::test_the_words_of_a_stranger_never_become_a_script",),
+    "closed-pages": ("services/pages/test_safety.py::test_each_visitor_gets_only_the_pages_of_the_role",),
+    "false-payment": ("services/orders/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
     # a program
     "foreign-records": (
-        "services/test_access_keys.py::test_no_program_can_use_what_it_does_not_need",
+        "services/tools/test_access_keys.py::test_no_program_can_use_what_it_does_not_need",
         "kvstore/state/test_rights.py",
         "kvstore/server/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
         "kvstore/state/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
@@ -214,7 +216,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "handshakes": ("security/test_doors.py::test_tls_handshakes",),
     "certificates": ("security/test_doors.py::test_certificates",),
     "urls": ("security/test_doors.py::test_urls",),
-    "hostile-input": ("pages/test_hostile_input.py",),
+    "hostile-input": ("services/pages/test_hostile_input.py",),
 }
 
 

@@ -9,16 +9,16 @@ import aiohttp
 import pytest
 
 import kvstore
-from services.payments.provider import Authorise, Capture, Operation, Succeeded, request_key
-from services.store.ids import now_ms
+from services.orders.payments.provider import Authorise, Capture, Operation, Succeeded, request_key
+from services.shared.store.ids import now_ms
+from services.shared.work import jobs
 from services.tools.sandbox_psp.failures import Failure
 from services.tools.shoppers.command import ShoppersReport
-from services.work import steps
 from tests.chaos.campaign import Violation
 from tests.chaos_shop.campaign import Campaign, Figures, Options, under_way
 from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.chaos_shop.report import Terminal, markdown, report_of, summary
-from tests.services.psp import Psp
+from tests.services.helpers.psp import Psp
 from tests.stores import embedded_store
 
 
@@ -67,7 +67,7 @@ def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str)
     assert "**no**" in markdown(report)
 
 
-@pytest.mark.parametrize("rule", ["parked for a reason that is not listed", "steps are still due", "paid twice"])
+@pytest.mark.parametrize("rule", ["parked for a reason that is not listed", "jobs are still due", "paid twice"])
 def test_a_violation_is_in_the_summary(rule: str) -> None:
     campaign = finished()
     campaign.violations.append(Violation(rule, "so it is"))
@@ -86,21 +86,21 @@ def test_every_failure_of_the_provider_has_a_chance() -> None:
     assert {str(kind) for kind in Failure} == {kind for kind, rate in RATES.items() if rate > 0}
 
 
-async def test_due_and_failed_steps_count_as_under_way(tmp_path: Path) -> None:
+async def test_due_and_failed_jobs_count_as_under_way(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
         await _is_under_way(store)
 
 
 async def _is_under_way(store: kvstore.Client) -> None:
     later_ms = now_ms() + 3_600_000
-    await store.txn(success=[steps.put("expire", "1", due_ms=later_ms)])
-    assert await under_way(store) == []  # that step is not due yet
-    await store.txn(success=[steps.put("payment", "1-1")])
+    await store.txn(success=[jobs.put("expire", "1", due_ms=later_ms)])
+    assert await under_way(store) == []  # that job is not due yet
+    await store.txn(success=[jobs.put("payment", "1-1")])
     assert await under_way(store) == ["payment 1-1, attempt 0 []"]
-    step = steps.decode_step((await store.range(prefix=steps.STEPS)).records[0].value)
+    job = jobs.decode_job((await store.range(prefix=jobs.JOBS)).records[0].value)
     async with store.lease(5.0) as lease:
-        (record,) = (await store.range(step.key)).records
-        run = await steps.StepRun.claim(store, step, record.mod_revision, lease.id)
+        (record,) = (await store.range(job.key)).records
+        run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
         assert run is not None
         assert len(await under_way(store)) == 2
         await run.again("provider_unknown", 3600.0)

@@ -13,8 +13,8 @@ import pytest
 
 from tests.loops import CheckedLoop
 from tests.patience import PATIENCE_S
-from tests.services.paid_shop import PaidShop
-from tests.services.shop import Shop
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import Shop
 from tests.stores import embedded_store
 
 FAILS_AND_HANGS = """

@@ -12,9 +12,9 @@ from argon2 import PasswordHasher
 import kvstore
 from tests.cluster.harness import ClusterProcesses
 from tests.security.effort import effort_of
-from tests.services.paid_shop import PaidShop
-from tests.services.programs import with_programs
-from tests.services.shop import Shop
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.programs import with_programs
+from tests.services.helpers.shop import Shop
 from tests.stores import embedded_store
 
 

@@ -8,15 +8,16 @@ import msgspec
 import pytest
 
 import kvstore
-from services.apps import orders, users
-from services.web.endpoints import Access, Api, Endpoint, EventStream
-from services.web.tokens import Role
-from tests.services.shop import Person, Shop, problem
-from tests.services.test_administration import block, give
-from tests.services.test_pictures import RED, plain, saved
+from services.orders import app as orders
+from services.shared.web.endpoints import Access, Api, Endpoint, EventStream
+from services.shared.web.tokens import Role
+from services.users import app as users
+from tests.services.helpers.shop import Person, Shop, problem
+from tests.services.orders.catalogue.test_pictures import RED, plain, saved
+from tests.services.users.test_administration import block, give
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
-# Changes that are not commands. All others are guarded by `commands.py`.
+# Changes that are not commands. All others are guarded by `idempotency.py`.
 GUARDED_ALONE = {"put_product", "put_picture", "delete_picture", "change_role", "block", "unblock", "end_sessions_of"}
 
 

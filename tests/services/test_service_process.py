@@ -13,7 +13,7 @@ import pytest
 
 from tests.cluster.harness import ClusterProcesses, free_ports, until
 from tests.patience import PATIENCE_S
-from tests.services.processes import ServiceProcess, command
+from tests.services.helpers.processes import ServiceProcess, command
 
 PASSWORD = "correct horse battery staple"
 
@@ -198,9 +198,8 @@ async def test_create_staff(tmp_path: Path) -> None:
             assert len((await store.range(prefix=b"signing-key/")).records) == 2
             entries = (await store.range(prefix=b"audit/")).records
         assert json.loads(entries[0].value)["action"] == "signing_keys_rotated"
-        for name, answer in (("encrypt", "encrypted already"), ("rotate-master-key", "Keep the old key")):
-            code, output = await command(name, "--endpoints", cluster.endpoints)
-            assert (code, answer in output) == (0, True), output
+        code, output = await command("rotate-master-key", "--endpoints", cluster.endpoints)
+        assert (code, "Keep the old key" in output) == (0, True), output
         code, output = await command("orders", "--endpoints", cluster.endpoints, CUSTOMER_MASTER_KEY="another" * 5)
         assert (code, "[wrong_master_key]" in output) == (1, True), output
         for option, value in (("--mailer", "no.such:thing"), ("--trusted-proxy", "nowhere")):

@@ -19,23 +19,24 @@ from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.__main__ import create_staff as create_staff_command
-from services.orders import reconciliation_rules, step_handlers
-from services.orders.draft import ATTENTION_CODES_MAX
-from services.payments.loading import load_provider
-from services.payments.provider import Provider
+from services.orders import job_handlers
+from services.orders.order.draft import ATTENTION_CODES_MAX
+from services.orders.payments import reconciliation_rules
+from services.orders.payments.loading import load_provider
+from services.orders.payments.provider import Provider
+from services.shared.web.app import operators_app
+from services.shared.web.tokens import Role
 from services.users.mailers import Mail, load_mailer, send
 from services.users.service import create_staff
-from services.web.app import operators_app
-from services.web.tokens import Role
 from tests.cluster.harness import ROOT
-from tests.services.order_picture import draw
-from tests.services.page_lines import Shell, functions_of, lines_of
-from tests.services.paid_shop import PaidShop
-from tests.services.psp import API_KEY, WEBHOOK_SECRET
-from tests.services.services_page import PAGE, PICTURE, documents, written
+from tests.services.helpers.order_picture import draw
+from tests.services.helpers.page_lines import Shell, functions_of, lines_of
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
+from tests.services.helpers.services_page import PAGE, PICTURE, documents, written
 
 TEXT = PAGE.read_text(encoding="utf-8")
-REWRITE = "run `python -m tests.services.services_page`"
+REWRITE = "run `python -m tests.services.helpers.services_page`"
 
 
 def test_the_generated_parts_of_the_page_are_up_to_date() -> None:
@@ -120,8 +121,8 @@ def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:
         yield options["email"], found[1], Role(options["role"])
 
 
-def test_every_reason_code_of_a_step_is_explained() -> None:
-    """These are the codes with which a step can be parked, and those with which an order can need attention."""
+def test_every_reason_code_of_a_job_is_explained() -> None:
+    """These are the codes with which a job can be parked, and those with which an order can need attention."""
     table = TEXT[TEXT.index("## Background work") :].partition("\n## ")[0]
     explained = re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)
     assert len(explained) == len(set(explained))
@@ -148,9 +149,9 @@ def _reason_codes() -> Iterator[str]:
                     yield _constant(tree, first.id)
     # These are passed on under other names.
     yield from (
-        step_handlers.VOID_REFUSED,
-        step_handlers.PROVIDER_REFUSED,
-        step_handlers.UNREADABLE,
+        job_handlers.VOID_REFUSED,
+        job_handlers.PROVIDER_REFUSED,
+        job_handlers.UNREADABLE,
         *reconciliation_rules.BLOCKS_SHIPPING,
     )
 

@@ -10,17 +10,17 @@ import jwt
 import pytest
 
 import kvstore
-from services.problems import Problem
-from services.store.ids import now_ms
-from services.store.leases import LEASE_RECORDS_MAX, SharedLease
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
+from services.shared.store.leases import LEASE_RECORDS_MAX, SharedLease
+from services.shared.web import limits
+from services.shared.web.ended_sessions import ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
+from services.shared.web.limits import Allowance, Limit
+from services.shared.web.signing_keys import CURRENT_AGE_S, REFRESH_INTERVAL_S, SigningKeys, rotate
+from services.shared.web.tokens import TOKEN_TTL_S, Caller, Role, Tokens
 from services.users import passwords, throttle
 from services.users.passwords import Passwords, check_length
 from services.users.throttle import AttemptCounter, Rule, Throttle
-from services.web import limits
-from services.web.ended_sessions import ALL_EVERY_S, LOOK_EVERY_S, EndedSessions, ended_key
-from services.web.limits import Allowance, Limit
-from services.web.signing_keys import CURRENT_AGE_S, REFRESH_INTERVAL_S, SigningKeys, rotate
-from services.web.tokens import TOKEN_TTL_S, Caller, Role, Tokens
 
 OFFICE = "192.0.2.1"
 
@@ -174,13 +174,13 @@ async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.
     await store.put(ended_key("elsewhere", now_ms()), b"")
     await store.put(ended_key("by-a-wrong-clock", 0), b"")
     for after_s, known in (
-        (LOOK_EVERY_S - 1, [True, False, False]),
-        (LOOK_EVERY_S, [True, True, False]),
+        (POLL_EVERY_S - 1, [True, False, False]),
+        (POLL_EVERY_S, [True, True, False]),
         (ALL_EVERY_S, [True, True, True]),
         (2 * ALL_EVERY_S, [False, True, True]),
     ):
         clock.now_s = Clock.now_s + after_s
-        assert ended.surely_lacks("other") is (after_s < LOOK_EVERY_S)
+        assert ended.surely_lacks("other") is (after_s < POLL_EVERY_S)
         assert [await ended.has(one) for one in ("here", "elsewhere", "by-a-wrong-clock")] == known
 
 

@@ -19,7 +19,7 @@ from fastapi import FastAPI, Request, Response
 from pydantic import BaseModel, ConfigDict, Field
 
 from bench.peers.web.tokens import Caller, Refused, TokenCheck
-from services.store.ids import Ids, now_ms, order_number, timestamp
+from services.shared.store.ids import Ids, now_ms, order_number, timestamp
 
 DSN = "BENCH_POSTGRES"
 # Connections of one process: the fastest of 2, 4, 8, 16 and 32. With fewer, the process has no work while they wait for

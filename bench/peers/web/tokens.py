@@ -1,4 +1,5 @@
-"""The peers' check of access tokens. It has the rules of `services/web/tokens.py`; each peer stores its keys itself.
+"""The peers' check of access tokens. It has the rules of `services/shared/web/tokens.py`; each peer stores its keys
+itself.
 
 The algorithm, the audience and the issuer are fixed, and the session must not have ended. A token is verified only
 once, and then remembered until it expires. Keys and ended sessions must be read again every `LOOK_EVERY_S` seconds:
@@ -13,8 +14,8 @@ from typing import NamedTuple
 
 import jwt
 
-from services.web.signing_keys import ALGORITHM
-from services.web.tokens import AUDIENCE, ISSUER
+from services.shared.web.signing_keys import ALGORITHM
+from services.shared.web.tokens import AUDIENCE, ISSUER
 
 LOOK_EVERY_S = 5.0
 _CLOCK_SKEW_S = 5

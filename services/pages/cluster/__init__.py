@@ -3,7 +3,7 @@
 | file | content |
 |---|---|
 | `page.py` | the pages themselves. The other files know neither HTML nor HTTP |
-| `monitor.py` | the nodes, and the figures of the last minute |
+| `monitor.py` | the nodes, and the statistics of the last minute |
 | `probes.py` | questions to the store that nobody has to wait for |
 | `entries.py` | the newest transactions |
 | `keys.py` | browses, searches and reads records |

@@ -20,7 +20,7 @@ from msgspec import Struct
 import kvstore
 from services.pages.cluster.printable import printable_key
 from services.pages.cluster.readable import readable
-from services.web.app import READY_KEY
+from services.shared.web.app import READY_KEY
 
 ENTRIES: Final = 12  # as many as fit beside the plots
 CHANGES: Final = 4  # of one transaction: an order has its record, an index entry and two numbers of the stock

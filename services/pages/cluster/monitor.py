@@ -1,11 +1,11 @@
-"""The nodes of the store, and its figures of the last minute.
+"""The nodes of the store, and its statistics of the last minute.
 
     monitor = Monitor(store)
     running = asyncio.create_task(monitor.run())
     view = await monitor.view()
 
 Twice a second the monitor takes a *sample*: it asks each node for its status, and times one read and one write. All
-viewers share these requests. If nobody has looked for `LOOKED_WITHIN_S`, it sends none.
+viewers share these requests. If nobody has looked for `VIEWED_WITHIN_S`, it sends none.
 
 The write renews a lease that does not exist. The store finds that out only when it applies the request. So the request
 takes the whole way of a write: to the leader, and onto the disks of a majority. But it makes no record and no revision,
@@ -24,13 +24,13 @@ from msgspec import Struct
 import kvstore
 from services.pages.cluster.entries import Entries, Entry
 from services.pages.cluster.probes import Probe
-from services.web.app import READY_KEY
+from services.shared.web.app import READY_KEY
 
 __all__ = ["ClusterView", "Entry", "Monitor", "NodeView", "Role", "Sample"]
 
 SAMPLE_EVERY_S: Final = 0.5  # an election takes about a second, so it shows in the plots
 SAMPLES_FOR_S: Final = 60.0  # long enough for a flash sale
-LOOKED_WITHIN_S: Final = 180.0  # somebody who comes back from another page finds the plots without a gap
+VIEWED_WITHIN_S: Final = 180.0  # somebody who comes back from another page finds the plots without a gap
 VIEW_WITHIN_S: Final = 1.5  # above `_STATUS_TIMEOUT_S` and `_ANSWERS_WITHIN_S` together, which a first sample may take
 _FRESH_S: Final = 2 * SAMPLE_EVERY_S  # one sample may be late
 _ANSWERS_WITHIN_S: Final = 0.3  # a later answer counts for the next sample
@@ -62,7 +62,8 @@ class NodeView(Struct, frozen=True):
 
 
 class Sample(Struct, frozen=True):
-    """The figures at one moment, `at_s` seconds after 1970. A figure is None if no answer came since the last sample.
+    """The statistics at one moment, `at_s` seconds after 1970. A figure is None if no answer came since the last
+    sample.
 
     - `writes_per_s`: the transactions of all clients that changed something, by the leader's revision.
     - `write_ms`, `read_ms`: the time of one write and of one linearizable read, as this process saw it.
@@ -100,7 +101,7 @@ class Monitor:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._view = ClusterView(error="timeout")
-        self._sampled_s = self._looked_s = float("-inf")
+        self._sampled_s = self._viewed_s = float("-inf")
         self._looked = asyncio.Event()
         self._next_sample = asyncio.Event()
 
@@ -111,7 +112,7 @@ class Monitor:
             async with asyncio.TaskGroup() as group:
                 sampler = _Sampler(self._store, group)
                 following = group.create_task(sampler.entries.follow())
-                while (began_s := time.monotonic()) < self._looked_s + LOOKED_WITHIN_S:
+                while (began_s := time.monotonic()) < self._viewed_s + VIEWED_WITHIN_S:
                     self._view, self._sampled_s = await sampler.sample(), time.monotonic()
                     self._next_sample.set()
                     self._next_sample = asyncio.Event()
@@ -121,7 +122,7 @@ class Monitor:
 
     async def view(self) -> ClusterView:
         """Return the newest view. If it is old, wait for the next sample, but at most `VIEW_WITHIN_S`."""
-        self._look()
+        self._note_viewer()
         if time.monotonic() - self._sampled_s > _FRESH_S:
             try:
                 await asyncio.wait_for(self.changed(), VIEW_WITHIN_S)
@@ -131,11 +132,11 @@ class Monitor:
 
     async def changed(self) -> None:
         """Return after the next sample."""
-        self._look()
+        self._note_viewer()
         await self._next_sample.wait()
 
-    def _look(self) -> None:
-        self._looked_s = time.monotonic()
+    def _note_viewer(self) -> None:
+        self._viewed_s = time.monotonic()
         self._looked.set()
 
 
@@ -202,8 +203,8 @@ class _Sampler:
         name = leader.name if leader is not None else ""
         if best is not None:
             self._learn(best)
-        figures = self._writes_per_s(leader), self._write.take_ms(), self._read.take_ms()
-        self._samples.append(Sample(time.time(), *figures, name))
+        statistics = self._writes_per_s(leader), self._write.take_ms(), self._read.take_ms()
+        self._samples.append(Sample(time.time(), *statistics, name))
         samples, known = list(self._samples), self._known
         error = "" if statuses else self._any_node.error or "timeout"
         if known is None:

@@ -14,6 +14,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 import kvstore
+from services.contracts.users import AccountBody
 from services.pages import plots
 from services.pages.backend import Refusal
 from services.pages.cluster import keys
@@ -22,8 +23,7 @@ from services.pages.cluster.monitor import ClusterView, Monitor
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.visit import Visit
-from services.users.bodies import AccountBody
-from services.web.tokens import Role
+from services.shared.web.tokens import Role
 
 _SHOWN_S: Final = 60.0
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter

@@ -16,16 +16,16 @@ import asyncio
 from typing import Final
 
 import kvstore
-from services.catalogue.indexes import CATEGORIES, SKUS, WORDS
-from services.catalogue.records import PRODUCTS, on_hand_key
-from services.orders.records import STATE_INDEX, order_key
+from services.orders.catalogue.indexes import CATEGORIES, SKUS, WORDS
+from services.orders.catalogue.records import PRODUCTS, on_hand_key
+from services.orders.order.records import STATE_INDEX, order_key
 
 
 def _kind_of(key: bytes) -> bytes:
     return key[: key.index(b"/") + 1]
 
 
-# Payments have tokens. Events, parcels and steps tell what a customer or staff did. So they are not here.
+# Payments have tokens. Events, parcels and jobs tell what a customer or staff did. So they are not here.
 SHOWN: Final = tuple(
     sorted((PRODUCTS, CATEGORIES, WORDS, SKUS, STATE_INDEX, _kind_of(on_hand_key("")), _kind_of(order_key(0))))
 )

@@ -8,15 +8,14 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from services.orders.bodies import OrderBody
+from services.contracts.orders import OrderBody
+from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionList
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.orders import ID, saved_addresses
 from services.pages.visit import Visit
 from services.pages.wording import N_
-from services.users.address_list import AddressBody
-from services.users.bodies import AccountBody, ErasureBody, SessionList
-from services.web import paging
+from services.shared.web import paging
 
 ORDERS_SHOWN: Final = 20
 _EXPORTED_PAGES_MAX: Final = 50  # 5,000 orders, some 3 MB. The export says if there are more

@@ -8,18 +8,19 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.carts.bodies import CartBody, CartItemBody, LineProblem, cart_body
-from services.carts.carts import Cart, CartLine, CartState
-from services.catalogue.api import AvailabilityBody, ProductBody
-from services.catalogue.limits import Limits
-from services.catalogue.records import QUANTITY_MAX, Product
+from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem
+from services.contracts.catalogue import QUANTITY_MAX, AvailabilityBody, ProductBody
+from services.orders.catalogue.limits import Limits
+from services.orders.catalogue.records import Product
+from services.orders.checkout.bodies import cart_body
+from services.orders.checkout.carts import Cart, CartLine
 from services.pages.backend import Refusal, wrong_field
 from services.pages.cookie import GUEST_LINES_MAX
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.visit import Visit
 from services.pages.wording import N_
-from services.web import paging
+from services.shared.web import paging
 
 
 class CartView(Struct, frozen=True):

@@ -15,8 +15,10 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from services.orders.bodies import OrderBody, PaymentBody
-from services.orders.states import IN_FLIGHT, PaymentState
+from services.contracts.addresses import PostalAddress
+from services.contracts.orders import OrderBody, PaymentBody
+from services.contracts.states import IN_FLIGHT, PaymentState
+from services.contracts.users import AccountBody, AddressBody
 from services.pages.backend import Refusal
 from services.pages.order_view import (
     cancel_order,
@@ -31,10 +33,7 @@ from services.pages.routing import Page, Who, redirect
 from services.pages.shop.cart import products_of, read_cart
 from services.pages.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import N_
-from services.users.address_list import AddressBody
-from services.users.addresses import PostalAddress
-from services.users.bodies import AccountBody
-from services.web import paging
+from services.shared.web import paging
 
 ID: Final = "{id:[0-9]+}"
 _RESULT_WITHIN_S: Final = 4.0  # a provider usually answers within two seconds

@@ -9,14 +9,14 @@ from typing import Final
 from aiohttp import web
 from msgspec import Struct
 
-from services.catalogue.api import CategoryBody, ProductBody
+from services.contracts.catalogue import CategoryBody, ProductBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.shop import cart
 from services.pages.visit import Visit
 from services.pages.wording import category_name
-from services.web import paging
+from services.shared.web import paging
 
 SKU: Final = "{sku:[A-Za-z0-9][A-Za-z0-9._-]*}"
 PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns

@@ -6,14 +6,14 @@ from typing import Final
 
 from aiohttp import web
 
+from services.contracts.users import AccountBody, SessionBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
 from services.pages.shop.cart import move_guest_cart
 from services.pages.visit import Visit, own_address
 from services.pages.wording import N_
-from services.users.bodies import AccountBody, SessionBody
-from services.web.tokens import Role
+from services.shared.web.tokens import Role
 
 
 async def show_sign_in(visit: Visit) -> View:

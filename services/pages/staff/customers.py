@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from services.orders.bodies import OrderBody
+from services.contracts.orders import OrderBody
+from services.contracts.users import AccountForStaffBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.orders import ID
 from services.pages.visit import Visit
 from services.pages.wording import N_, ROLES
-from services.users.bodies import AccountForStaffBody
-from services.web import paging
+from services.shared.web import paging
 
 _ACCOUNTS_SHOWN: Final = 25
 _ORDERS_SHOWN: Final = 10  # a link leads to the others

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from services.orders.bodies import NoteBody, OrderBody, StaffOrderBody
-from services.orders.draft import EXPIRY_STEP, PAYMENT_STEP, REFUND_STEP
-from services.orders.states import OrderState
+from services.contracts.orders import NoteBody, OrderBody, StaffOrderBody
+from services.contracts.states import OrderState
+from services.contracts.users import AccountForStaffBody
+from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB
 from services.pages.backend import Refusal
 from services.pages.order_view import (
     cancel_order,
@@ -20,16 +21,15 @@ from services.pages.order_view import (
 from services.pages.rendering import View
 from services.pages.routing import Action, Page, Who
 from services.pages.shop.orders import ID
-from services.pages.staff.overview import STEP_ACTIONS, day_of
+from services.pages.staff.overview import JOB_ACTIONS, day_of
 from services.pages.visit import Visit
 from services.pages.wording import N_, STATES, WORK_LISTS
-from services.store.ids import parse_order_number
-from services.users.bodies import AccountForStaffBody
-from services.web import paging
-from services.work.api import ParkedStepBody, WaitingStepBody
+from services.shared.store.ids import parse_order_number
+from services.shared.web import paging
+from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
 _ORDERS_SHOWN: Final = 25
-_STEPS_READ: Final = 100  # if more steps have failed, an order's page may miss its own. The page of steps has all
+_JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
 
 
 async def show_orders(visit: Visit) -> View:
@@ -68,12 +68,12 @@ async def show_order(visit: Visit) -> View:
         read_parts(visit, order, details.ship_to, details.attention_codes),
         visit.orders.get(order_path(visit, "/notes"), list[NoteBody]),
         visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody),
-        visit.orders.get("/v1/parked-steps", paging.Page[ParkedStepBody], limit=_STEPS_READ),
-        visit.orders.get("/v1/waiting-steps", paging.Page[WaitingStepBody], limit=_STEPS_READ),
+        visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody], limit=_JOBS_READ),
+        visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_READ),
     )
 
-    def is_ours(step: ParkedStepBody | WaitingStepBody) -> bool:
-        return step.kind in (PAYMENT_STEP, REFUND_STEP, EXPIRY_STEP) and step.subject.split("-")[0] == str(order.id)
+    def is_ours(job: ParkedJobBody | WaitingJobBody) -> bool:
+        return job.kind in (PAYMENT_JOB, REFUND_JOB, EXPIRY_JOB) and job.subject.split("-")[0] == str(order.id)
 
     return View(
         "staff/order.html",
@@ -187,7 +187,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "receive": receive,
     "attend": attend,
     "note": add_note,
-    **STEP_ACTIONS,
+    **JOB_ACTIONS,
 }
 PAGES: Final = [
     Page("/staff/orders", show_orders, Who.STAFF),

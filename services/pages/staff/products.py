@@ -6,17 +6,15 @@ import asyncio
 import re
 from typing import Final
 
-from services.catalogue.api import ProductBody
-from services.catalogue.catalogue import AdjustmentBody
-from services.catalogue.pictures import PICTURE_BYTES_MAX
+from services.contracts.catalogue import PICTURE_BYTES_MAX, AdjustmentBody, ProductBody
+from services.contracts.currencies import MINOR_DIGITS
 from services.pages.backend import Refusal, wrong_field
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.products import SKU, categories, product_list, stock_of
 from services.pages.visit import Visit
 from services.pages.wording import N_
-from services.payments.currencies import MINOR_DIGITS
-from services.web import paging
+from services.shared.web import paging
 
 _ADJUSTMENTS_SHOWN: Final = 10
 _CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]

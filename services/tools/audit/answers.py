@@ -13,9 +13,10 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from services.carts.carts import Cart, CartState, decode_cart
-from services.orders.records import decode_order
-from services.orders.states import ENDED_EARLY
+from services.contracts.carts import CartState
+from services.contracts.states import ENDED_EARLY
+from services.orders.checkout.carts import Cart, decode_cart
+from services.orders.order.records import decode_order
 from services.tools.audit.findings import Difference, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched

@@ -19,8 +19,8 @@ from typing import Final, Protocol, TypeVar
 from msgspec import Struct
 
 import kvstore
-from services.orders.records import Payment, Refund, decode_payment, decode_refund
-from services.payments.provider import Books, Charge, ChargeEntry, RefundEntry
+from services.orders.order.records import Payment, Refund, decode_payment, decode_refund
+from services.orders.payments.provider import Books, Charge, ChargeEntry, RefundEntry
 from services.tools.audit.findings import Findings, declare
 from services.tools.audit.view import View, batches
 

@@ -1,32 +1,44 @@
-"""Counts the records with personal data that are not encrypted yet.
-
-Only a store of an older version has such records. The services encrypt them in the background, after `python -m
-services encrypt`.
-"""
+"""Checks that no record has personal data in clear. The auditor needs no key for this."""
 
 from __future__ import annotations
 
+import re
 from functools import partial
+from typing import Final
 
-from services.orders.clear_records import RECORDS
-from services.store.personal_data import SHOP_KEYS, decode_shop_keys
-from services.store.sealing import is_clear
+from msgspec import Struct
+
+from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
+from services.shared.store.audit_log import AUDIT, AuditEntry
+from services.shared.store.sealing import is_clear
+from services.tools.audit.findings import declare
 from services.tools.audit.view import View
-from services.users.email_index import is_clear_email
+from services.users.email_index import EMAILS
+from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, Session, User
+
+IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
+
+# All kinds of records with personal data, by the prefixes of their keys.
+RECORDS: Final[dict[bytes, type[Struct]]] = {
+    USERS: User,
+    b"address/": Address,
+    b"session/": Session,
+    b"known-address/": KnownAddresses,
+    b"mailed/": MailedToken,
+    b"email-change/": EmailChange,
+    ADDRESSES: ShipTo,
+    NOTES: Note,
+    AUDIT: AuditEntry,
+}
+_PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 
 
-async def count_clear_records(view: View) -> int:
-    """Return how many there are. Prefixes that are known to be encrypted are not read."""
-    found = (await view.get([SHOP_KEYS]))[0]
-    stored = view.decode(decode_shop_keys, found) if found is not None else None
-    count = 0
-    for prefix in RECORDS:
-        if stored is not None and not stored.may_be_clear(prefix):
-            continue
-        kind = RECORDS[prefix]
+async def check_encrypted(view: View) -> None:
+    """Report each record with personal data in clear, and each key of the email index that is not a pseudonym."""
+    for prefix, kind in RECORDS.items():
         async for record in view.scan(prefix):
-            if kind is None:
-                count += is_clear_email(record.key)
-            else:
-                count += bool(view.decode(partial(is_clear, kind.record), record))
-    return count
+            if view.decode(partial(is_clear, kind), record):
+                view.findings.add(IN_CLEAR, record.key, "encrypted fields", "clear text")
+    async for record in view.scan(EMAILS):
+        if not _PSEUDONYM.fullmatch(record.key.removeprefix(EMAILS)):  # the report must not repeat the email
+            view.findings.add(IN_CLEAR, EMAILS, "a pseudonym", f"clear text, written at revision {record.mod_revision}")

@@ -15,12 +15,12 @@ from rich.table import Column, Table
 from rich.text import Text
 
 import kvstore
-from services.payments.loading import OpenProvider
-from services.payments.provider import Books, Provider, ProviderUnknown
-from services.store.connecting import connect_service
+from services.orders.payments.loading import OpenProvider
+from services.orders.payments.provider import Books, Provider, ProviderUnknown
+from services.shared.store.connecting import connect_service
+from services.shared.web.connections import outgoing
 from services.tools.audit.findings import CODES
 from services.tools.audit.run import CannotAudit, Report, audit
-from services.web.connections import outgoing
 
 CLEAN, VIOLATED, COULD_NOT = 0, 1, 2
 _CELL_CHARS: Final = 90  # longer texts in a column are wrapped

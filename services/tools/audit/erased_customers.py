@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from services.contracts.jobs import FORGET_CUSTOMER
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
-from services.work.kinds import FORGET_CUSTOMER
 
 
 @ORDER_CHECKS("erased_address")
 def erased_address(case: Case) -> Iterator[Difference]:
-    """An order of an erased customer has a delivery address only while it is unfinished, and then there is a step that
+    """An order of an erased customer has a delivery address only while it is unfinished, and then there is a job that
     will delete the address."""
     order = case.order
     if not (order.forget_by_ms and case.has_address):
         return
     if not order.is_under_way:
         yield Difference(case.key, "no address", f"an address, although the order is {order.state}")
-    elif not case.steps.has(FORGET_CUSTOMER, str(order.user_id)):
-        yield Difference(case.key, f"a step {FORGET_CUSTOMER}/{order.user_id}", "none")
+    elif not case.jobs.has(FORGET_CUSTOMER, str(order.user_id)):
+        yield Difference(case.key, f"a job {FORGET_CUSTOMER}/{order.user_id}", "none")

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from services.orders.records import LineItem, Return, Shipment
+from services.contracts.orders import LineItem
+from services.orders.order.records import Shipment
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 
@@ -44,12 +45,6 @@ def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[D
 def _contents(shipments: list[Shipment]) -> Counter[str]:
     """Return the goods in these shipments, without those that went missing."""
     return summed(one.lines for one in shipments) - summed(one.missing for one in shipments)
-
-
-def _arrived(ret: Return) -> tuple[LineItem, ...]:
-    """Return the pieces that arrived with a return. Older versions did not write `received`, because a return could
-    only arrive completely."""
-    return ret.lines if ret.state == "received" else ret.received
 
 
 @ORDER_CHECKS("order_total")
@@ -122,10 +117,11 @@ def line_delivered(case: Case) -> Iterator[Difference]:
 def line_returns(case: Case) -> Iterator[Difference]:
     """The returned quantity of a line is what arrived with returns. The returning quantity is what open returns still
     have to bring."""
-    arrived = summed(map(_arrived, case.returns))
+    arrived = summed(one.received for one in case.returns)
     yield from _compare_lines(case, "returned", arrived)
     is_open = [one for one in case.returns if one.state in ("requested", "approved", "partially_received")]
-    yield from _compare_lines(case, "returning", summed(one.lines for one in is_open) - summed(map(_arrived, is_open)))
+    to_come = summed(one.lines for one in is_open) - summed(one.received for one in is_open)
+    yield from _compare_lines(case, "returning", to_come)
 
 
 @ORDER_CHECKS("line_cancelled")
@@ -143,7 +139,7 @@ def line_cancelled(case: Case) -> Iterator[Difference]:
 def return_restocked(case: Case) -> Iterator[Difference]:
     """Goods go back to stock only after they arrived with a return, and never more than arrived."""
     for one in case.returns:
-        came = summed([_arrived(one)])
+        came = summed([one.received])
         back = summed([one.restocked])
         if not back <= came:
             yield Difference(case.part("return", one.number), f"at most {dict(came)}", dict(back))
@@ -155,9 +151,8 @@ def return_received(case: Case) -> Iterator[Difference]:
     is partially received, less than all if it is closed, and otherwise none."""
     for one in case.returns:
         announced, came = summed([one.lines]), summed([one.received])
-        # Older versions did not store the goods that arrived.
         is_right = {
-            "received": came in (announced, Counter[str]()),
+            "received": came == announced,
             "partially_received": Counter[str]() < came < announced,
             "closed": came < announced,
         }.get(one.state, not came)

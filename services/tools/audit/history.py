@@ -1,7 +1,7 @@
 """Checks of history: an order's events are complete, and lead to its present state.
 
 Every new state has an event. So the events of a payment, for example, tell all states that it had. Each change of state
-must be in the tables below. They repeat the tables of `services/orders/states.py`, so that an error there is found.
+must be in the tables below. They repeat the tables of `services/contracts/states.py`, so that an error there is found.
 """
 
 from __future__ import annotations

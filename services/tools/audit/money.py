@@ -1,6 +1,7 @@
 """Checks of money: the amounts of payments and refunds, their sums in the order, and whether they fit the states.
 
-This module repeats the meaning of the states, and does not use `services/orders/states.py`. So an error there is found.
+This module repeats the meaning of the states, and does not use `services/contracts/states.py`. So an error there is
+found.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from services.orders.records import Payment, Refund
+from services.orders.order.records import Payment, Refund
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case, cancelled_worth
 

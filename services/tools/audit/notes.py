@@ -5,20 +5,20 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from services.orders.records import NOTES, Note, decode_order
-from services.store.sealing import outline
+from services.contracts.jobs import FORGET_CUSTOMER
+from services.orders.order.records import NOTES, Note, decode_order
+from services.shared.store.sealing import outline
 from services.tools.audit.findings import declare
-from services.tools.audit.order_case import DurableSteps
+from services.tools.audit.order_case import DurableJobs
 from services.tools.audit.orders import ORPHAN
 from services.tools.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched
-from services.work.kinds import FORGET_CUSTOMER
 
 ERASED_NOTES: Final = declare(
-    "erased_notes", "If an order of an erased customer still has notes of staff, there is a step that will delete them."
+    "erased_notes", "If an order of an erased customer still has notes of staff, there is a job that will delete them."
 )
 
 
-async def check_notes(view: View, steps: DurableSteps) -> int:
+async def check_notes(view: View, jobs: DurableJobs) -> int:
     """Check all notes. Returns how many there are."""
     count = 0
     async for batch in batched(view.scan(NOTES), READS_AT_ONCE):
@@ -36,6 +36,6 @@ async def check_notes(view: View, steps: DurableSteps) -> int:
                 customers[key] = order.user_id
         erased = await view.get([b"erased-user/%d" % user_id for user_id in customers.values()], keys_only=True)
         for (key, user_id), mark in zip(customers.items(), erased, strict=True):
-            if mark is not None and not steps.has(FORGET_CUSTOMER, str(user_id)):
-                view.findings.add(ERASED_NOTES, key, f"no note, or a step {FORGET_CUSTOMER}/{user_id}", "a note")
+            if mark is not None and not jobs.has(FORGET_CUSTOMER, str(user_id)):
+                view.findings.add(ERASED_NOTES, key, f"no note, or a job {FORGET_CUSTOMER}/{user_id}", "a note")
     return count

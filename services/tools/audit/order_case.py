@@ -6,20 +6,20 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.carts.carts import Cart
-from services.orders.records import EventRecord, Order, OrderLine, Payment, Refund, Return, Shipment
+from services.orders.checkout.carts import Cart
+from services.orders.order.records import EventRecord, Order, OrderLine, Payment, Refund, Return, Shipment
 from services.tools.audit.findings import Checks
 
 
-class DurableSteps(Struct, frozen=True):
-    """The names of all durable steps, as `kind/subject`: those that are due, and those that are parked. There is about
+class DurableJobs(Struct, frozen=True):
+    """The names of all durable jobs, as `kind/subject`: those that are due, and those that are parked. There is about
     one for each unpaid order and each unfinished payment or refund, with some 100 bytes."""
 
     due: frozenset[str]
     parked: frozenset[str]
 
     def has(self, kind: str, subject: str) -> bool:
-        """Return whether there is such a step, due or parked."""
+        """Return whether there is such a job, due or parked."""
         name = f"{kind}/{subject}"
         return name in self.due or name in self.parked
 
@@ -36,7 +36,7 @@ class Case(Struct, frozen=True):
     shipments: tuple[Shipment, ...]
     returns: tuple[Return, ...]
     events: tuple[EventRecord, ...]
-    steps: DurableSteps
+    jobs: DurableJobs
     in_state_index: bool
     in_user_index: bool
     attention: str | None

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import kvstore
-from services.carts.carts import decode_cart
-from services.orders.records import (
+from services.orders.checkout.carts import decode_cart
+from services.orders.order.records import (
     ADDRESSES,
     Order,
     decode_event,
@@ -26,11 +26,11 @@ from services.tools.audit import (  # imported because they declare the checks o
     erased_customers,  # noqa: F401
     goods,  # noqa: F401
     history,  # noqa: F401
-    missing_steps,  # noqa: F401
+    missing_jobs,  # noqa: F401
     money,  # noqa: F401
 )
 from services.tools.audit.findings import declare
-from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableSteps
+from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, return_index_keys, state_index_key, user_index_key
 from services.tools.audit.stock import Promised
 from services.tools.audit.view import RECORD_KEY, Grouped, View, batched
@@ -54,9 +54,9 @@ class OrderPass:
     """One run over all orders of a view. `counts` is the number of records of each kind. If `for_books` is true,
     `charged` and `refunded` name the payments and refunds that must be on the provider's books."""
 
-    def __init__(self, view: View, steps: DurableSteps, *, for_books: bool) -> None:
+    def __init__(self, view: View, jobs: DurableJobs, *, for_books: bool) -> None:
         self._view = view
-        self._steps = steps
+        self._jobs = jobs
         self._for_books = for_books
         self.promised = Promised()
         self.counts = dict.fromkeys(["order", *PARTS], 0)
@@ -113,7 +113,7 @@ class OrderPass:
         carts = await view.get([b"cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
             why, cart = attention[at], carts[at]
-            if order.events and not any(event.seq == 1 for event in parts["event"]):
+            if order.events:
                 parts["event"].insert(0, first_event(order))
             case = Case(
                 key=key,
@@ -123,7 +123,7 @@ class OrderPass:
                 shipments=tuple(parts["shipment"]),
                 returns=tuple(parts["return"]),
                 events=tuple(parts["event"]),
-                steps=self._steps,
+                jobs=self._jobs,
                 in_state_index=in_state_index[at] is not None,
                 in_user_index=in_user_index[at] is not None,
                 attention=why.value.decode(errors="replace") if why is not None else None,

@@ -6,7 +6,7 @@ checked by counting the values, and not in the order of the entries: the clocks 
 
 Two things are allowed:
 - Entries end after 180 days. So the change that follows an older entry may be missing.
-- Older versions of the service wrote no entries about prices. Their products have no `changed_by`.
+- Commands of the operator, such as `seed`, write no entries about prices. Their products have no `changed_by`.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from collections import Counter, defaultdict
 from typing import Final, NamedTuple
 
 import kvstore
-from services.catalogue.records import decode_product
-from services.store.audit_log import AUDIT, KEPT_S, outline_entry
-from services.store.ids import now_ms
+from services.orders.catalogue.records import decode_product
+from services.shared.store.audit_log import AUDIT, KEPT_S, outline_entry
+from services.shared.store.ids import now_ms
 from services.tools.audit.findings import declare
 from services.tools.audit.view import READS_AT_ONCE, View, batches
 from services.users.records import outline_user
 
 PRICE: Final = declare(
-    "unrecorded_price", "The audit log has each change of a price, apart from those that older versions made."
+    "unrecorded_price", "The audit log has each change of a price, apart from those of the operator's commands."
 )
 ROLE: Final = declare("unrecorded_role", "The audit log has each change of a role.")
 
@@ -40,7 +40,7 @@ class Present(NamedTuple):
 
 class Trail:
     """The changes of one value. `_left` counts how often changes ended with a value, less how often others began with
-    it. `unrecorded` is the number of writes by older versions, which may have changed the value."""
+    it. `unrecorded` is the number of writes by the operator's commands, which may have changed the value."""
 
     def __init__(self) -> None:
         self._left: Counter[object] = Counter()

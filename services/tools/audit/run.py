@@ -13,12 +13,12 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.orders.records import ADDRESSES, NOTES
-from services.payments.provider import Books
-from services.store.audit_log import AUDIT
-from services.tools.audit import answers, missing_steps, order_indexes, orders, stock
+from services.orders.order.records import ADDRESSES, NOTES
+from services.orders.payments.provider import Books
+from services.shared.store.audit_log import AUDIT
+from services.tools.audit import answers, missing_jobs, order_indexes, orders, stock
 from services.tools.audit.books import BooksPass
-from services.tools.audit.clear_records import count_clear_records
+from services.tools.audit.clear_records import check_encrypted
 from services.tools.audit.findings import CODES, Findings, Violation
 from services.tools.audit.notes import check_notes
 from services.tools.audit.orders import OrderPass
@@ -30,7 +30,7 @@ RUNS_MAX: Final = 3
 _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
-    stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_steps.STEPS, missing_steps.PARKED, AUDIT,
+    stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED, AUDIT,
 )  # fmt: skip
 
 
@@ -79,19 +79,19 @@ async def _run(store: kvstore.Client, books: Books | None, progress: Progress | 
     view = View(store, revision, findings, progress)
     if progress is not None:
         await view.expect(_SCANNED)
-    steps = await missing_steps.read_steps(view)
-    await missing_steps.check_rounds(view, steps)
-    over_orders = OrderPass(view, steps, for_books=books is not None)
+    jobs = await missing_jobs.read_jobs(view)
+    await missing_jobs.check_rounds(view, jobs)
+    over_orders = OrderPass(view, jobs, for_books=books is not None)
     await over_orders.run()
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
-    checked["notes"] = await check_notes(view, steps)
+    checked["notes"] = await check_notes(view, jobs)
     checked["products"] = await stock.check_stock(view, over_orders.promised)
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["stored answers"] = await answers.check_answers(view)
     checked["carts"] = await answers.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view)
-    checked["personal records in clear"] = await count_clear_records(view)
-    checked["steps due"], checked["steps parked"] = len(steps.due), len(steps.parked)
+    await check_encrypted(view)
+    checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
     unsettled = 0
     if books is not None:
         over_books = BooksPass(store, books, findings, over_orders.charged, over_orders.refunded)

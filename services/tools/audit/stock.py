@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.catalogue.records import decode_adjustment, decode_product
+from services.orders.catalogue.records import decode_adjustment, decode_product
 from services.tools.audit.findings import Checks, Difference, declare
 from services.tools.audit.goods import summed
 from services.tools.audit.order_case import Case

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 
 import kvstore
-from services.store.records import read_ranges
+from services.shared.store.records import read_ranges
 from services.tools.audit.findings import Findings, declare
 
 # Single keys that one request reads. With orders of some kilobytes, the records fit into a result of 1 MiB. If they do

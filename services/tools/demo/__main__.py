@@ -21,7 +21,7 @@ from honcho.environ import parse_procfile
 from honcho.manager import SYSTEM_PRINTER_NAME, Manager
 from honcho.printer import Message
 
-from services.private_files import ACCESS, ADMIN, access_key, make_private_directory, new_file
+from services.shared.private_files import ACCESS, ADMIN, access_key, make_private_directory, new_file
 
 LOGS: Final = Path("data/logs")
 REDIS: Final = "redis"  # the access key of `kvstore redis`

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.private_files import ACCESS
+from services.shared.private_files import ACCESS
 
 _STATUS_TIMEOUT_S = 1.0  # enough for a node on this machine
 

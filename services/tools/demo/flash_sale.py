@@ -26,16 +26,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.orders.states import OrderState
+from services.contracts.states import OrderState
 from services.pages.cluster.controls import Sale
-from services.private_files import secret
-from services.problems import Problem
+from services.shared.private_files import secret
+from services.shared.problems import Problem
+from services.shared.web.tokens import Role
 from services.tools.demo.cluster import DemoFailed
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from services.tools.shoppers.tally import Tally
 from services.users.service import create_staff
-from services.web.tokens import Role
 
 STAFF_EMAIL: Final = "flash-sale-staff@example.com"
 SKU_PREFIX: Final = "flash-sale-"
@@ -52,7 +52,7 @@ _ADDRESSES: Final = 50_000  # each sale has its own network addresses, so that n
 _PATIENCE_S: Final = 30.0  # for a request. It is far more than an election and the restart of a node take
 _PAID_WITHIN_S: Final = 90.0  # a worker that has lost its lease, or a failing provider, needs several attempts
 _RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
-_LOOK_EVERY_S: Final = 0.25  # twice for each sample of the page
+_POLL_EVERY_S: Final = 0.25  # twice for each sample of the page
 _POINTS_MAX: Final = 240  # of the stock's curve: a minute. After that, each second point is dropped
 _SOLD_OUT: Final = "insufficient_stock"
 _ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their pieces back
@@ -95,12 +95,12 @@ class FlashSale:
         try:
             await self._prepare()
             async with asyncio.TaskGroup() as group:
-                looking = group.create_task(self._keep_looking())
+                polling = group.create_task(self._keep_polling())
                 await self._sell()
                 self._change(state="paying")
                 await self._archive(self._sku)
                 await self._until_paid()
-                looking.cancel()
+                polling.cancel()
             await self._check()
         except* (DemoFailed, Broken, GaveUp, Problem, kvstore.KvError) as errors:
             self._change(state="failed", failure=_first_reason(errors))
@@ -191,12 +191,12 @@ class FlashSale:
         self._acknowledged[placed.body["id"]] = quantity
         await account.do("/v1/orders/{}/payments", placed.body["id"], key=uuid.uuid4().hex, body={"token": "tok_ok"})
 
-    async def _keep_looking(self) -> None:
+    async def _keep_polling(self) -> None:
         while True:
-            await self._look()
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await self._poll()
+            await asyncio.sleep(_POLL_EVERY_S)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Read the stock, and tell the progress."""
         stock = (await self._staff.ask("GET", "/v1/products/{}/stock", self._sku)).body
         left, curve = stock["on_hand"], self._sale.stock
@@ -223,11 +223,11 @@ class FlashSale:
                 return
             if time.monotonic() > deadline_s:
                 raise DemoFailed(f"{unpaid} orders are not paid after {_PAID_WITHIN_S:g} s. Does a worker run?")
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_EVERY_S)
 
     async def _check(self) -> None:
         self._change(state="checking")
-        await self._look()
+        await self._poll()
         buyers = {account.user_id for account in self._accounts}
         self._sale = checked(self._sale, await self._orders(), self._acknowledged, buyers)
 

@@ -12,7 +12,7 @@ import msgspec
 import uvloop
 
 import kvstore
-from services.web.serve import follow_parent, stopped_by_signal
+from services.shared.web.serve import follow_parent, stopped_by_signal
 
 _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 

@@ -1,4 +1,4 @@
-"""The output of the demo: each step with its duration, for people; or all figures as JSON, for programs."""
+"""The output of the demo: each step with its duration, for people; or all statistics as JSON, for programs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Step(Struct):
     detail: str
 
 
-class Figures(Struct):
+class Statistics(Struct):
     """The output with `--json`. The times `kill_to_…` begin when the leader was killed."""
 
     passed: bool = False
@@ -39,10 +39,10 @@ class Figures(Struct):
 
 
 class Report:
-    """Prints the steps as they are done, and collects the figures."""
+    """Prints the steps as they are done, and collects the statistics."""
 
     def __init__(self, as_json: bool) -> None:
-        self.figures = Figures()
+        self.statistics = Statistics()
         self._as_json = as_json
         # Only whole lines, and no movements of the cursor, because `make run` passes this output on line by line.
         self._console = Console(quiet=as_json, highlight=False, soft_wrap=True)
@@ -71,8 +71,8 @@ class Report:
     def add(self, step: Step, duration_ms: float) -> None:
         """Print a step that is done."""
         step.duration_ms = round(duration_ms, 1)
-        self.figures.steps.append(step)
-        number = len(self.figures.steps)
+        self.statistics.steps.append(step)
+        number = len(self.statistics.steps)
         detail = f"  [dim]{escape(step.detail)}[/]" if step.detail else ""
         self._console.print(
             f"[green]✓[/] {number:>2}  {escape(step.name):<34} [bold]{_duration(duration_ms):>9}[/]{detail}"
@@ -80,13 +80,13 @@ class Report:
 
     def fail(self, name: str, why: str) -> None:
         """Print why the demo failed."""
-        self.figures.failure = f"{name}: {why}"
+        self.statistics.failure = f"{name}: {why}"
         self._console.print(f"[red]✗[/]     {escape(name)}: {escape(why)}")
 
     def end(self) -> None:
-        """Print the figures, if the output is JSON."""
+        """Print the statistics, if the output is JSON."""
         if self._as_json:
-            print(msgspec.json.encode(self.figures).decode(), flush=True)
+            print(msgspec.json.encode(self.statistics).decode(), flush=True)
 
 
 def _duration(duration_ms: float) -> str:

@@ -31,7 +31,7 @@ import msgspec
 from rich.markup import escape
 
 import kvstore
-from services.store.personal_data import personal_data
+from services.shared.web.tokens import Role
 from services.tools.demo.cluster import DemoFailed, LocalCluster
 from services.tools.demo.order_life import OrderLife, post, stock_of
 from services.tools.demo.report import Report, Step
@@ -40,7 +40,6 @@ from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.client import Broken, GaveUp, ServiceClient
 from services.tools.shoppers.tally import Tally
 from services.users.service import create_staff
-from services.web.tokens import Role
 
 _READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
 _BACK_WITHIN_S: Final = 60.0  # `kvstore dev` starts a dead node again after 5 s. Then the node has to catch up
@@ -72,7 +71,6 @@ async def run_demo(
     *,
     redis: str = "",
     pages_url: str = "",
-    encrypt: bool,
     stay: bool,
     as_json: bool,
 ) -> int:
@@ -81,9 +79,7 @@ async def run_demo(
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    steps = asyncio.ensure_future(
-        _play(report, endpoints, users_url, orders_url, psp_url, pages_url, data_dir, encrypt)
-    )
+    steps = asyncio.ensure_future(_play(report, endpoints, users_url, orders_url, psp_url, pages_url, data_dir))
 
     def on_signal() -> None:
         stop.set()
@@ -97,9 +93,9 @@ async def run_demo(
             report.say("[bold]Redis programs can use the store as well[/]")
             report.plain(f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`")
             report.say()
-        report.figures.passed = True
+        report.statistics.passed = True
     except asyncio.CancelledError:
-        report.figures.failure = "interrupted"  # only for the JSON output: a person has just pressed Ctrl-C
+        report.statistics.failure = "interrupted"  # only for the JSON output: a person has just pressed Ctrl-C
         return 130
     except (DemoFailed, Broken, GaveUp, kvstore.KvError) as error:
         report.fail("the demo failed", str(error) or type(error).__name__)
@@ -125,22 +121,12 @@ async def _play(
     psp_url: str,
     pages_url: str,
     data_dir: str,
-    encrypt: bool,
 ) -> str:
     """Run all steps. Return the password of the staff account."""
     async with kvstore.connect(endpoints) as store, aiohttp.ClientSession() as session:
         scenario = _Scenario(report, store, session, LocalCluster(store, data_dir))
         await scenario.wait_until_ready(endpoints, users_url, orders_url, *filter(None, [pages_url]))
-        if encrypt:
-            await encrypt_older_data(report, store)
         return await scenario.run(endpoints, users_url, orders_url, psp_url, bool(pages_url))
-
-
-async def encrypt_older_data(report: Report, store: kvstore.Client) -> None:
-    """If an older version has stored personal data in clear, begin to encrypt it."""
-    if await personal_data(store).look() is None:
-        await personal_data(store).begin()
-        report.say("Personal data of an older version is encrypted from now on. That version cannot read it any more.")
 
 
 class _Scenario:
@@ -222,18 +208,18 @@ class _Scenario:
         return staff_password
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
-        report, figures = self._report, self._report.figures
+        report, statistics = self._report, self._report.statistics
         with report.step("kill the store's leader") as step:
             killed = await self._cluster.kill_leader()
             killed_at = time.perf_counter()
-            figures.killed = killed.name
+            statistics.killed = killed.name
             step.detail = f"{killed.name}, process {killed.pid}, with SIGKILL"
 
         async def since(action: Awaitable[T]) -> tuple[T, float]:
             return await action, (time.perf_counter() - killed_at) * 1000
 
         # Both requests start at the same moment, so that each time is measured from the kill.
-        (read, figures.kill_to_read_ms), (placed, figures.kill_to_order_ms) = await asyncio.gather(
+        (read, statistics.kill_to_read_ms), (placed, statistics.kill_to_order_ms) = await asyncio.gather(
             since(customer.ask("GET", "/v1/orders/{}", first["id"])),
             since(customer.do("/v1/orders", key=uuid.uuid4().hex, body={"lines": [{"sku": SKU, "quantity": 1}]})),
         )
@@ -241,24 +227,24 @@ class _Scenario:
             raise DemoFailed(f"the order reads back as {read.body}, not as it was placed")
         report.add(
             Step("read the order without this node", 0.0, f"{first['number']}, {_times(read.attempts)}"),
-            figures.kill_to_read_ms,
+            statistics.kill_to_read_ms,
         )
         report.add(
             Step("place another order", 0.0, f"{placed.body['number']}, {_times(placed.attempts)}; since the kill"),
-            figures.kill_to_order_ms,
+            statistics.kill_to_order_ms,
         )
-        figures.new_leader = (await self._cluster.leader()).name
+        statistics.new_leader = (await self._cluster.leader()).name
         back, applied = await self._until(
             f"{killed.name} is not back", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
         )
-        figures.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
+        statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
         report.add(
             Step(
                 "the killed node is back",
                 0.0,
-                f"{back.name}, process {back.pid}, caught up to entry {applied}; the leader is {figures.new_leader}",
+                f"{back.name}, process {back.pid}, caught up to entry {applied}; the leader is {statistics.new_leader}",
             ),
-            figures.kill_to_back_ms,
+            statistics.kill_to_back_ms,
         )
 
     async def _ready(self, *urls: str) -> None:
@@ -290,15 +276,15 @@ class _Scenario:
     def _tell_how_to_go_on(
         self, endpoints: str, users_url: str, orders_url: str, email: str, password: str, order_id: int
     ) -> None:
-        figures, say, plain = self._report.figures, self._report.say, self._report.plain
-        figures.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
+        statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
+        statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
         folder, programs = Path.cwd(), Path(sys.executable).parent
         if programs.is_relative_to(folder):
             programs = programs.relative_to(folder)
         curl = r"curl -s -w '\n'"
         signed_in = f'{curl} -H "Authorization: Bearer $TOKEN"'
         who = msgspec.json.encode({"email": email, "password": password}).decode()
-        figures.commands = [
+        statistics.commands = [
             f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={'…' if '@' in endpoints else shlex.quote(endpoints)}",
             f"{programs}/kvstore status",
             f"{curl} {orders_url}/v1/products/{SKU}",
@@ -310,15 +296,15 @@ class _Scenario:
             f"{programs}/python -m services create-staff --email you@example.com",
         ]
         if shutil.which("curl") is None:  # a fresh Debian does not have it
-            figures.commands = [command for command in figures.commands if "curl" not in command]
+            statistics.commands = [command for command in statistics.commands if "curl" not in command]
         say()
         say("[bold]To read about both APIs and try them, open[/]")
-        for address, service in zip(figures.addresses, ("users", "orders"), strict=True):
+        for address, service in zip(statistics.addresses, ("users", "orders"), strict=True):
             plain(f"  {address}    {service}")
         say(f"  To sign in, use {escape(email)} with the password {escape(password)}")
         say()
         say("[bold]To try the store and the shop from another terminal, paste[/]")
-        for command in figures.commands:
+        for command in statistics.commands:
             plain(command)
         say()
 

@@ -22,8 +22,8 @@ The first four requests need an `Idempotency-Key`. If such a request comes again
 `Idempotent-Replayed: true`. All requests need the API key as `Authorization: Bearer`, apart from those of the
 customer's browser. Errors are `{"error": {"code", "message"}}`.
 
-The sandbox stands for the system of another company. So it does not use `services/web/endpoints.py`, which has the
-rules of the shop. The shop's adapter has to cope with other rules, as it would with a real provider.
+The sandbox stands for the system of another company. So it does not use `services/shared/web/endpoints.py`, which has
+the rules of the shop. The shop's adapter has to cope with other rules, as it would with a real provider.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from services.private_files import Renewed, newest
+from services.shared.private_files import Renewed, newest
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.bodies import json_answer
 from services.tools.sandbox_psp.books import Books

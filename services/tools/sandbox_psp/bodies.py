@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from services.strict_json import decode_strictly
+from services.shared.strict_json import decode_strictly
 from services.tools.sandbox_psp.rules import Refusal
 
 _MESSAGE_CHARS_MAX: Final = 300  # a message may quote a field name from the body, and that may be very long

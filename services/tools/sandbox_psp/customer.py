@@ -7,7 +7,7 @@ from typing import Final
 
 from aiohttp import web
 
-from services.payments.currencies import amount_text
+from services.contracts.currencies import amount_text
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.bodies import CardBody, json_answer, read_body
 from services.tools.sandbox_psp.books import Books

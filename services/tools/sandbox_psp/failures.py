@@ -16,6 +16,7 @@ from collections import Counter
 from enum import StrEnum
 from typing import Annotated, Final
 
+from cachetools import LRUCache
 from msgspec import Meta, Struct
 
 from services.tools.sandbox_psp.records import ChargeStatus, Event, OperationKind
@@ -127,7 +128,7 @@ class Failures:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.counts: Counter[Failure] = Counter()
-        self._arrivals: dict[str, int] = {}
+        self._arrivals: LRUCache[str, int] = LRUCache(ARRIVALS_MAX)
 
     def of_answer(self, key: str, kind: OperationKind | None, plan: Plan) -> Failure | None:
         """Choose the failure for a request with this key, or None. `kind` is None for a look-up."""
@@ -147,10 +148,7 @@ class Failures:
         return self._counted(self._drawn(OF_WEBHOOKS, f"{event.type} {event.key}"))
 
     def _arrived(self, key: str) -> int:
-        arrival = self._arrivals.pop(key, 0) + 1
-        self._arrivals[key] = arrival  # moves the key to the end of the dict
-        if len(self._arrivals) > ARRIVALS_MAX:
-            del self._arrivals[next(iter(self._arrivals))]
+        arrival = self._arrivals[key] = self._arrivals.get(key, 0) + 1
         return arrival
 
     def _drawn(self, kinds: tuple[Failure, ...], of: str) -> Failure | None:

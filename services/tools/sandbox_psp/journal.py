@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from services.private_files import make_private_directory, sync_directory
+from services.shared.private_files import make_private_directory, sync_directory
 
 FILE_NAME: Final = "journal.jsonl"
 # These errors may pass by themselves. They do not mean that the disk is broken.

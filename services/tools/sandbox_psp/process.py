@@ -19,17 +19,17 @@ import uvloop
 from aiohttp import web
 from msgspec import Struct
 
-from services.payments.loading import sandbox_secrets
-from services.private_files import Renewed
+from services.orders.payments.loading import sandbox_secrets
+from services.shared.private_files import Renewed
+from services.shared.web.connections import BoundedRunner, outgoing, raise_descriptor_limit
+from services.shared.web.logs import configure_logs
+from services.shared.web.serve import CannotServe, check_host, listening, stopped_by_signal
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.app import create_app
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.failures import Failures, Settings
 from services.tools.sandbox_psp.journal import JournalDamaged
 from services.tools.sandbox_psp.webhooks import Webhooks
-from services.web.connections import BoundedRunner, outgoing, raise_descriptor_limit
-from services.web.logs import configure_logs
-from services.web.serve import CannotServe, check_host, listening, stopped_by_signal
 
 GRACE_S: Final = 2.0  # the time that requests have to finish. Connections that are held on purpose are closed at once
 

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 from msgspec import Raw, Struct
 
-from services.store.records import body_of
+from services.shared.store.records import body_of
 
 
 class ChargeStatus(StrEnum):

@@ -17,7 +17,7 @@ from typing import Final
 
 import aiohttp
 
-from services.private_files import Renewed, newest
+from services.shared.private_files import Renewed, newest
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.failures import Failure, Failures, plan_of
 from services.tools.sandbox_psp.records import Change, Event, encode

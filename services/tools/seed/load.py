@@ -22,29 +22,29 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 import kvstore
-from services.catalogue.api import product_of
-from services.catalogue.catalogue import adjustment_operations
-from services.catalogue.indexes import product_operations
-from services.catalogue.pictures import file_operations, showing_operations
-from services.catalogue.records import Adjustment, picture_hash_key, product_key
-from services.catalogue.resizing import Picture, picture_of
-from services.problems import Problem
-from services.store.audit_log import AuditLog
-from services.store.ids import Ids, now_ms
-from services.store.personal_data import personal_data
-from services.store.records import read_keys
+from services.contracts.addresses import checked_address
+from services.orders.catalogue.api import product_of
+from services.orders.catalogue.catalogue import adjustment_operations
+from services.orders.catalogue.indexes import product_operations
+from services.orders.catalogue.pictures import file_operations, showing_operations
+from services.orders.catalogue.records import Adjustment, picture_hash_key, product_key
+from services.orders.catalogue.resizing import Picture, picture_of
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.ids import Ids, now_ms
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import read_keys
+from services.shared.web.tokens import Role
 from services.tools.seed.assortment import CATEGORIES
 from services.tools.seed.drawings import Motif, draw, motif_of
 from services.tools.seed.people import SeedUser, user
 from services.tools.seed.products import SeedProduct, product
 from services.users.accounts import account_absent, account_puts
 from services.users.address_list import new_address
-from services.users.addresses import checked_address
 from services.users.audit_log import OPERATOR, Action
-from services.users.email_index import email_keys, find_account
+from services.users.email_index import email_key, find_account
 from services.users.passwords import Passwords, check_length, check_password
 from services.users.records import NOBODY, User, address_key, user_key
-from services.web.tokens import Role
 
 # A product takes some 20 operations and compares, and an account with three addresses takes 18. A transaction may have
 # 1,024.
@@ -133,8 +133,8 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
         password_hash = await passwords.hash(password)
 
     async def write(batch: list[SeedUser]) -> int:
-        indexes = [await email_keys(store, each.account.email) for each in batch]
-        present = await read_keys(store, [index.keys[0] for index in indexes])
+        indexes = [await email_key(store, each.account.email) for each in batch]
+        present = await read_keys(store, indexes)
         missing = [each for each in zip(batch, indexes, present, strict=True) if each[2] is None]
         compares: list[kvstore.Compare] = []
         operations: list[kvstore.Operation] = []

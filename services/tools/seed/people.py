@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from services.catalogue.words import words_of
+from services.contracts.addresses import AddressInput
+from services.orders.catalogue.words import words_of
 from services.tools.seed.products import tag_of
-from services.users.addresses import AddressInput
 from services.users.bodies import Registration
 
 _ADDRESSES: Final = (1, 1, 1, 2, 2, 3)

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from services.catalogue.api import ProductInput
+from services.orders.catalogue.api import ProductInput
 from services.tools.seed.assortment import CATEGORIES, Category, Thing
 
 _CURRENCY: Final = "EUR"

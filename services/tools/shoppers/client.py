@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
-from services.problems import PROBLEMS
+from services.shared.problems import PROBLEMS
+from services.shared.web.answers import PROBLEM_TYPE
 from services.tools.shoppers.tally import Tally
-from services.web.answers import PROBLEM_TYPE
 
 # Without the store, the services answer after 5 s. Only a stopped process takes longer.
 ATTEMPT_TIMEOUT_S: Final = 12.0

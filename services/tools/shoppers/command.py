@@ -14,11 +14,11 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
 import kvstore
+from services.shared.web.tokens import Role
 from services.tools.shoppers.client import Broken, GaveUp
 from services.tools.shoppers.simulation import Options, Simulation, StaffCredentials
-from services.tools.shoppers.tally import EndpointFigures, Tally
+from services.tools.shoppers.tally import EndpointStatistics, Tally
 from services.users.service import create_staff
-from services.web.tokens import Role
 
 STAFF_EMAIL: Final = "shoppers-staff@example.com"
 _REFRESH_S: Final = 0.25
@@ -38,7 +38,7 @@ class ShoppersReport(Struct, frozen=True, kw_only=True):
     requests: int
     outcomes: dict[str, int]
     problems: dict[str, int]
-    endpoints: list[EndpointFigures]
+    endpoints: list[EndpointStatistics]
     errors: int
     stories: list[str]
 

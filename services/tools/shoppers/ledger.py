@@ -1,7 +1,7 @@
 """Remembers what the services have acknowledged, and checks that it stays true.
 
 - An order that was acknowledged exists exactly once, and keeps its lines.
-- A state can only follow from an earlier one by the tables of `services/orders/states.py`.
+- A state can only follow from an earlier one by the tables of `services/contracts/states.py`.
 - Captured and refunded amounts never decrease.
 - A request without an answer may have placed an order or not. But there is no order that nobody asked for.
 
@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from services.orders.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, OrderEvent, RefundEvent, StateMachine
+from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, OrderEvent, RefundEvent, StateMachine
 from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.tally import Tally
 
@@ -36,12 +36,12 @@ def _reachable(machine: StateMachine[Any, Any], without: StrEnum | None = None) 
     """Return for each state the set of states that can follow, with the state itself. `without` is an event that
     happens only if money moves at the provider without the shop. That never happens in a simulation."""
     following: dict[str, set[str]] = {}
-    for step in machine.transitions:
-        if step.event == without:
+    for transition in machine.transitions:
+        if transition.event == without:
             continue
-        following.setdefault(str(step.target), {str(step.target)})
-        if step.source is not None:
-            following.setdefault(str(step.source), {str(step.source)}).add(str(step.target))
+        following.setdefault(str(transition.target), {str(transition.target)})
+        if transition.source is not None:
+            following.setdefault(str(transition.source), {str(transition.source)}).add(str(transition.target))
     for middle in following:
         for reached in following.values():
             if middle in reached:

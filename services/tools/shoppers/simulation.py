@@ -17,7 +17,7 @@ from typing import Final
 import aiohttp
 from msgspec import Struct
 
-from services.private_files import secret
+from services.shared.private_files import secret
 from services.tools.shoppers.accounts import Account, open_accounts
 from services.tools.shoppers.client import ServiceClient
 from services.tools.shoppers.customer import Customer, Habits

@@ -1,4 +1,4 @@
-"""The simulated staff: they restock products, change prices, ship orders, handle returns, and help with failed steps.
+"""The simulated staff: they restock products, change prices, ship orders, handle returns, and help with failed jobs.
 
 They find their work in the lists of orders, as real staff do. Returns come from the `ReturnsDesk`. Two members of staff
 never handle the same order at a time, but customers and workers may change it meanwhile.
@@ -109,7 +109,7 @@ class Staff:
             await asyncio.sleep(IDLE_S)
 
     async def run_attention(self) -> None:
-        """Mark orders that need attention as done, and run parked steps again."""
+        """Mark orders that need attention as done, and run parked jobs again."""
         while True:
             await self._tried(self._through("?needs_attention=true&limit=50", self._attend))
             await self._tried(self._retry_parked())
@@ -228,9 +228,9 @@ class Staff:
         await self._do("/v1/orders/{}/attended", order["id"], allowed=())
 
     async def _retry_parked(self) -> None:
-        for parked in (await self._account.ask("GET", "/v1/parked-steps", query="?limit=20")).body["data"]:
+        for parked in (await self._account.ask("GET", "/v1/parked-jobs", query="?limit=20")).body["data"]:
             self._tally.outcomes[f"(parked: {parked['code']})"] += 1
-            path = "/v1/parked-steps/{}/{}/retry"
+            path = "/v1/parked-jobs/{}/{}/retry"
             await self._do(path, parked["kind"], parked["subject"], allowed=("not_found",))
 
     async def _take_back(self, note: OrderNote, number: int) -> None:

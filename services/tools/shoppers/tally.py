@@ -44,9 +44,9 @@ class Histogram:
         return 0.0
 
 
-class EndpointFigures(Struct, frozen=True):
-    """The figures of one endpoint. `answers` counts successful answers by status, problems by code, and missing answers
-    by their reason."""
+class EndpointStatistics(Struct, frozen=True):
+    """The statistics of one endpoint. `answers` counts successful answers by status, problems by code, and missing
+    answers by their reason."""
 
     endpoint: str
     requests: int
@@ -88,9 +88,9 @@ class Tally:
             total.update({what: count for what, count in answers.items() if not what.isdigit()})
         return dict(total.most_common())
 
-    def endpoints(self) -> list[EndpointFigures]:
+    def endpoints(self) -> list[EndpointStatistics]:
         return [
-            EndpointFigures(
+            EndpointStatistics(
                 endpoint,
                 histogram.count,
                 round(histogram.percentile_ms(0.5), 1),

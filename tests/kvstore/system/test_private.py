@@ -21,7 +21,7 @@ from services.users.mailers import FileMailer, Mail
 from tests.imports import name_of, sources
 from tests.kvstore.system.test_paths import options_of
 
-HELPERS = {"kvstore/system/private.py", "services/private_files.py"}
+HELPERS = {"kvstore/system/private.py", "services/shared/private_files.py"}
 MAKES = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")
 
 

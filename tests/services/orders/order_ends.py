@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from services.orders import cancellation_rules, fulfilment_rules, payment_rules
-from services.orders.records import LineItem
-from services.orders.states import OrderState
+from services.contracts.orders import LineItem
+from services.contracts.states import OrderState
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order import cancellation_rules
+from services.orders.payments import payment_rules
 
 if TYPE_CHECKING:
     from tests.services.orders.order_rules import OrderRules

@@ -1,8 +1,8 @@
 """Tests the rules of orders with a simple bank and a simple shelf. Customers and staff give random commands. Workers do
-steps in any order, lose answers, and repeat steps or do them late. Time passes.
+jobs in any order, lose answers, and repeat jobs or do them late. Time passes.
 
 After each step, a single order and the stock must satisfy everything that the auditor checks, and the bank's books must
-agree with the order. A refused command changes nothing. At the end the bank answers and the workers work. Then no step
+agree with the order. A refused command changes nothing. At the end the bank answers and the workers work. Then no job
 is left, and no money is kept for goods that were not sold.
 
 The limits are small, so that they are reached.
@@ -24,30 +24,24 @@ from hypothesis.stateful import (
 )
 
 import kvstore
-from services.orders import cancellation_rules, erasure, fulfilment_rules, payment_rules, reconciliation_rules
-from services.orders.draft import Draft, FullOrder, full_order, order_ranges
-from services.orders.records import (
-    CaptureMode,
-    EventRecord,
-    LineItem,
-    Order,
-    OrderLine,
-    Payment,
-    ShipTo,
-    StockHeld,
-    decode_event,
-)
-from services.orders.states import OrderState
-from services.problems import Problem
-from services.store.records import encode
+from services.contracts.jobs import FORGET_CUSTOMER
+from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.states import OrderState
+from services.orders import erasure
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order import cancellation_rules
+from services.orders.order.draft import Draft, FullOrder, full_order, order_ranges
+from services.orders.order.records import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
+from services.orders.payments import payment_rules, reconciliation_rules
+from services.shared.problems import Problem
+from services.shared.store.records import encode
+from services.shared.work import jobs
+from services.shared.work.jobs import Job, decode_job
 from services.tools.audit import orders as _declares_the_checks  # noqa: F401
 from services.tools.audit.findings import Findings
-from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableSteps
+from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, number_of, state_index_key
 from services.tools.audit.stock import PRODUCT_CHECKS, ProductStock, Promised
-from services.work import steps
-from services.work.kinds import FORGET_CUSTOMER
-from services.work.steps import Step, decode_step
 from tests.services.orders.order_ends import bring_to_an_end
 from tests.services.orders.order_shelf import Account, Bank, Shelf
 
@@ -57,8 +51,8 @@ EXPIRES_MS = 1_000
 SKUS = ("cup", "pot", "tin")
 ADDRESS = encode(ShipTo("Ada", "1 Street", "", "12345", "Town", "", "DE", ""))
 FORGET_WITHIN_MS = 5_000
-# If the workers need more steps than this, the order never ends.
-STEPS_MAX = 200
+# If the workers need more jobs than this, the order never ends.
+JOBS_MAX = 200
 
 outcomes = st.sampled_from(["authorised", "action", "pending", "declined"])
 quantity = st.integers(1, 3)
@@ -75,7 +69,7 @@ class OrderRules(RuleBasedStateMachine):
             patch.object(fulfilment_rules, name, 3) for name in ("SHIPMENTS_MAX", "RETURNS_MAX", "OPEN_RETURNS_MAX")
         ]
         self.patches.append(patch.object(payment_rules, "PAY_AGAIN_MS", EXPIRES_MS))
-        self.patches.append(patch.object(steps, "now_ms", lambda: self.now_ms))
+        self.patches.append(patch.object(jobs, "now_ms", lambda: self.now_ms))
         for one in self.patches:
             one.start()
 
@@ -141,7 +135,7 @@ class OrderRules(RuleBasedStateMachine):
             writes.append(kvstore.Put(f"stock/{line.sku}/on_hand".encode(), b"%d" % (STOCK - line.quantity)))
             writes.append(kvstore.Put(f"stock/{line.sku}/{held}".encode(), b"%d" % line.quantity))
         if total:
-            writes.append(steps.put("expire", str(ORDER_ID), due_ms=EXPIRES_MS))
+            writes.append(jobs.put("expire", str(ORDER_ID), due_ms=EXPIRES_MS))
         self.shelf.write(writes)
 
     # --- the present state --------------------------------------------------------------------------------------------
@@ -155,8 +149,8 @@ class OrderRules(RuleBasedStateMachine):
     def order(self) -> Order:
         return self.full_order().order
 
-    def steps(self) -> list[Step]:
-        return [decode_step(record.value) for record in self.shelf.prefixed(b"step/")]
+    def jobs(self) -> list[Job]:
+        return [decode_job(record.value) for record in self.shelf.prefixed(b"job/")]
 
     def account(self, payment: Payment) -> Account:
         return self.bank.accounts[f"{ORDER_ID}:{payment.attempt}:authorise"]
@@ -256,7 +250,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule()
     def erase_the_customer(self) -> None:
-        """Erase the customer, or repeat the step that follows from it, early or as the last one."""
+        """Erase the customer, or repeat the job that follows from it, early or as the last one."""
         by_ms = self.order.forget_by_ms or self.now_ms + FORGET_WITHIN_MS
         is_last = self.now_ms >= by_ms
         self.command(lambda draft: erasure.forget(draft, by_ms, is_last=is_last))
@@ -354,25 +348,25 @@ class OrderRules(RuleBasedStateMachine):
     @rule()
     def time_is_over(self) -> None:
         self.now_ms = max(self.now_ms, self.order.expires_ms)
-        for step in self.steps():
-            if step.kind == "expire" and step.due_ms <= self.now_ms:
-                self.do(step, "", 0, lost=False)
+        for job in self.jobs():
+            if job.kind == "expire" and job.due_ms <= self.now_ms:
+                self.do(job, "", 0, lost=False)
 
-    # --- workers, like those in `step_handlers.py` --------------------------------------------------------------------
+    # --- workers, like those in `job_handlers.py` --------------------------------------------------------------------
 
     @rule(
         choice=st.integers(0, 9), outcome=outcomes, less=st.sampled_from([0, 0, 0, 1]),
         lost=st.booleans(), twice=st.booleans(),
     )  # fmt: skip
     def work(self, choice: int, outcome: str, less: int, lost: bool, twice: bool) -> None:
-        """Let a worker do a step that is due. With `lost` the bank acts, but its answer is lost. With `twice` the step
+        """Let a worker do a job that is due. With `lost` the bank acts, but its answer is lost. With `twice` the job
         comes again, as after a webhook."""
-        due = [step for step in self.steps() if step.due_ms <= self.now_ms]
+        due = [job for job in self.jobs() if job.due_ms <= self.now_ms]
         if due:
-            step = due[choice % len(due)]
-            self.do(step, outcome, less, lost=lost)
+            job = due[choice % len(due)]
+            self.do(job, outcome, less, lost=lost)
             if twice:
-                self.do(step, outcome, less, lost=False)
+                self.do(job, outcome, less, lost=False)
 
     @rule()
     def work_off(self) -> None:
@@ -416,7 +410,7 @@ class OrderRules(RuleBasedStateMachine):
                 account.charged_back = 0
             elif account.holds:
                 account.state = "lapsed"
-            self.shelf.write([steps.put("payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
+            self.shelf.write([jobs.put("payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
 
     def decide(self, who: str, *, yes: bool) -> None:
         for payment in self.full_order().payments.values():
@@ -424,61 +418,61 @@ class OrderRules(RuleBasedStateMachine):
             if account is not None and account.state == who:
                 self.bank.decide(account, payment.amount, yes=yes)
 
-    def do(self, step: Step, outcome: str, less: int, *, lost: bool) -> None:
-        match step.kind:
+    def do(self, job: Job, outcome: str, less: int, *, lost: bool) -> None:
+        match job.kind:
             case "expire":
-                self.finish(step, cancellation_rules.expire)
+                self.finish(job, cancellation_rules.expire)
             case "payment":
-                self.do_payment(step, outcome, less, lost=lost)
+                self.do_payment(job, outcome, less, lost=lost)
             case "refund":
-                self.do_refund(step, outcome, lost=lost)
+                self.do_refund(job, outcome, lost=lost)
             case _:
-                raise AssertionError(step)
+                raise AssertionError(job)
 
-    def do_payment(self, step: Step, outcome: str, less: int, *, lost: bool) -> None:
-        attempt = int(step.subject.partition("-")[2])
+    def do_payment(self, job: Job, outcome: str, less: int, *, lost: bool) -> None:
+        attempt = int(job.subject.partition("-")[2])
         payment = self.full_order().payments[attempt]
         match payment.state:
             case "created" if self.order.live_payment == attempt:
                 self.apply(lambda draft: payment_rules.sent(draft, attempt))
-                self.do_payment(step, outcome, less, lost=lost)
+                self.do_payment(job, outcome, less, lost=lost)
             case "authorising" | "unknown":
                 account = self.bank.authorise(payment.request_key, payment.amount, outcome, less)
                 if lost:
                     self.apply(lambda draft: payment_rules.lost(draft, attempt))
                 else:
-                    self.told(step, payment, account)
+                    self.told(job, payment, account)
             case "requires_action":
-                self.told(step, payment, self.account(payment))
+                self.told(job, payment, self.account(payment))
             case "capturing" if (
                 outcome == "declined"
                 and not self.account(payment).by_hand
                 and payment.request_key not in self.account(payment).done
             ):
                 if not lost:
-                    self.finish(step, lambda draft: payment_rules.capture_refused(draft, attempt))
+                    self.finish(job, lambda draft: payment_rules.capture_refused(draft, attempt))
             case "capturing":
                 account = self.account(payment)
                 charge = self.bank.capture(payment.request_key, account, payment.capture_amount)
                 if charge is None and not lost:
                     now = self.bank.charge(account)
-                    self.finish(step, lambda draft: payment_rules.capture_refused(draft, attempt, now))
+                    self.finish(job, lambda draft: payment_rules.capture_refused(draft, attempt, now))
                 elif charge is not None and not lost:
-                    self.finish(step, lambda draft: payment_rules.captured(draft, attempt, charge))
+                    self.finish(job, lambda draft: payment_rules.captured(draft, attempt, charge))
             case "voiding":
                 account = self.account(payment)
                 if not self.bank.void(account) and account.captured:
                     taken = self.bank.charge(account)
-                    self.finish(step, lambda draft: payment_rules.captured(draft, attempt, taken))
+                    self.finish(job, lambda draft: payment_rules.captured(draft, attempt, taken))
                 elif not lost:
-                    self.finish(step, lambda draft: payment_rules.voided(draft, attempt))
+                    self.finish(job, lambda draft: payment_rules.voided(draft, attempt))
             case "authorised" | "partially_captured" | "captured":
                 now = self.bank.charge_now(self.account(payment))
-                self.finish(step, lambda draft: reconciliation_rules.reconcile(draft, attempt, now))
+                self.finish(job, lambda draft: reconciliation_rules.reconcile(draft, attempt, now))
             case _:
-                self.finish(step, lambda draft: None)
+                self.finish(job, lambda draft: None)
 
-    def told(self, step: Step, payment: Payment, account: Account) -> None:
+    def told(self, job: Job, payment: Payment, account: Account) -> None:
         attempt = payment.attempt
 
         def decide(draft: Draft) -> None:
@@ -491,21 +485,21 @@ class OrderRules(RuleBasedStateMachine):
                     if payment.state != "requires_action":
                         payment_rules.action_required(draft, attempt, account.id, "https://bank.example")
                     else:
-                        payment_rules.wait_for_customer(draft, attempt, step.due_ms)
+                        payment_rules.wait_for_customer(draft, attempt, job.due_ms)
                 case "pending" if draft.payments[attempt].is_unwanted:
                     payment_rules.give_up_pending(draft, attempt, account.id)
                 case state:
                     assert state == "pending"
-                    draft.schedule("payment", step.subject, at_ms=draft.now_ms + 1)  # do the step again
+                    draft.schedule("payment", job.subject, at_ms=draft.now_ms + 1)  # do the job again
 
-        self.finish(step, decide)
+        self.finish(job, decide)
 
-    def do_refund(self, step: Step, outcome: str, *, lost: bool) -> None:
+    def do_refund(self, job: Job, outcome: str, *, lost: bool) -> None:
         found = self.full_order()
-        number = int(step.subject.partition("-")[2])
+        number = int(job.subject.partition("-")[2])
         asked = found.refunds[number]
         if asked.state != "pending":
-            self.finish(step, lambda draft: None)
+            self.finish(job, lambda draft: None)
             return
         account = self.account(found.payments[asked.attempt])
         ends = {"declined": "failed", "pending": "pending"}.get(outcome, "succeeded")
@@ -513,9 +507,9 @@ class OrderRules(RuleBasedStateMachine):
         if lost or state == "pending":
             return
         if state == "succeeded":
-            self.finish(step, lambda draft: payment_rules.refund_succeeded(draft, number, "re"))
+            self.finish(job, lambda draft: payment_rules.refund_succeeded(draft, number, "re"))
         else:
-            self.finish(step, lambda draft: payment_rules.refund_failed(draft, number, "refund_failed"))
+            self.finish(job, lambda draft: payment_rules.refund_failed(draft, number, "refund_failed"))
 
     def apply(self, decide: Callable[[Draft], object]) -> None:
         """Apply an answer of the bank. It is never refused, so a `Problem` fails the test."""
@@ -523,20 +517,20 @@ class OrderRules(RuleBasedStateMachine):
         decide(draft)
         self.shelf.write(draft.operations())
 
-    def finish(self, step: Step, decide: Callable[[Draft], object]) -> None:
-        """Like `StepRun.finish`: the changes of a step and its end are one transaction."""
+    def finish(self, job: Job, decide: Callable[[Draft], object]) -> None:
+        """Like `JobRun.finish`: the changes of a job and its end are one transaction."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
         operations = draft.operations()
         written = {one.key if isinstance(one, kvstore.Put) else one.start for one in operations
                    if isinstance(one, kvstore.Put | kvstore.Delete)}  # fmt: skip
-        self.shelf.write([*operations, *([] if step.key in written else [kvstore.Delete(step.key)])])
+        self.shelf.write([*operations, *([] if job.key in written else [kvstore.Delete(job.key)])])
 
     # --- late answers about an old state of a payment -----------------------------------------------------------------
 
     @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), what=st.integers(0, 6))
     def late(self, attempt: int, number: int, what: int) -> None:
-        """This cannot happen to a worker, because its steps are fenced. The rules refuse it all the same."""
+        """This cannot happen to a worker, because its jobs are fenced. The rules refuse it all the same."""
         found = self.full_order()
         payment, refund = found.payments.get(attempt), found.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
@@ -608,9 +602,9 @@ class OrderRules(RuleBasedStateMachine):
             shipments=tuple(found.shipments.values()),
             returns=tuple(found.returns.values()),
             events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"order-event/12/")),
-            # After an erasure there is the step that follows from it.
-            steps=DurableSteps(
-                frozenset([f"{FORGET_CUSTOMER}/7", *(f"{step.kind}/{step.subject}" for step in self.steps())]),
+            # After an erasure there is the job that follows from it.
+            jobs=DurableJobs(
+                frozenset([f"{FORGET_CUSTOMER}/7", *(f"{job.kind}/{job.subject}" for job in self.jobs())]),
                 frozenset(),
             ),
             in_state_index=states == [state_index_key(order)],
@@ -640,21 +634,21 @@ class OrderRules(RuleBasedStateMachine):
 
     def work_until_nothing_is_due(self) -> None:
         """The bank answers, the customers are gone, and time passes."""
-        for _ in range(STEPS_MAX):
+        for _ in range(JOBS_MAX):
             self.the_bank_decides(False)
-            due = self.steps()
+            due = self.jobs()
             if not due:
                 break
             self.now_ms = max(self.now_ms, due[0].due_ms)
             self.do(due[0], "authorised", 0, lost=False)
             self.the_auditor_finds_nothing()
             self.the_bank_says_the_same()
-        assert not self.steps(), f"after {STEPS_MAX} steps there are others: {self.steps()}"
+        assert not self.jobs(), f"after {JOBS_MAX} jobs there are others: {self.jobs()}"
 
     def let_it_end(self) -> None:
-        """Let the workers work until no step is left. A look at each payment finds changes that nobody has reported."""
+        """Let the workers work until no job is left. A look at each payment finds changes that nobody has reported."""
         for payment in self.full_order().payments.values():
-            self.shelf.write([steps.put("payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
+            self.shelf.write([jobs.put("payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
         self.work_until_nothing_is_due()
         found = self.full_order()
         order = found.order
@@ -666,7 +660,7 @@ class OrderRules(RuleBasedStateMachine):
         assert order.state is not OrderState.PENDING_PAYMENT
         failed = [refund for refund in found.refunds.values() if refund.state == "failed"]
         if order.state is OrderState.CANCELLING:
-            assert failed, "the order is being cancelled, but no step is left"
+            assert failed, "the order is being cancelled, but no job is left"
             assert order.captured > order.refunded
         assert all(
             payment.state in ("authorised", "captured", "partially_captured", "voided", "failed")

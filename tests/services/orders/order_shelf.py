@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 import kvstore
-from services.payments.provider import Charge
+from services.orders.payments.provider import Charge
 
 
 class Shelf:

@@ -7,10 +7,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from services.orders import cancellation_rules, fulfilment_rules, payment_rules
-from services.orders.draft import Draft
-from services.orders.records import CaptureMode, LineItem
-from services.problems import Problem
+from services.contracts.orders import CaptureMode, LineItem
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order import cancellation_rules
+from services.orders.order.draft import Draft
+from services.orders.payments import payment_rules
+from services.shared.problems import Problem
 from tests.services.orders.order_rules import OrderRules
 
 CUP = LineItem("cup", 1)

@@ -9,10 +9,11 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from services.orders import fulfilment_rules, payment_rules
-from services.orders.draft import Draft
-from services.orders.records import CaptureMode, LineItem
-from services.orders.states import OrderState
+from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.states import OrderState
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order.draft import Draft
+from services.orders.payments import payment_rules
 from tests.length import length
 from tests.services.orders.order_rules import ADDRESS, OrderRules
 
@@ -158,7 +159,7 @@ def test_the_rest_of_a_partly_captured_payment_lapses(rules: OrderRules) -> None
     assert rules.order.state is OrderState.COMPLETED
     (payment,) = rules.full_order().payments.values()
     assert (payment.state, payment.authorised, payment.captured) == ("partially_captured", 7, 3)
-    assert not rules.steps()
+    assert not rules.jobs()
     assert not rules.command(lambda draft: payment_rules.capture(draft, 1, None))
 
 

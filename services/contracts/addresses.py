@@ -1,0 +1,123 @@
+"""A postal address as clients send it, for an account or for an order.
+
+Addresses differ between countries. Many countries have no postal codes, and many houses have no number. So only a name,
+one line, a city and a country are required. `checked_address` checks the rest, and returns the address as it is stored:
+the postal code in ASCII, the phone number with its country code.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from typing import Annotated, Final
+
+import msgspec
+import phonenumbers
+from babel import Locale
+from msgspec import Meta, Struct
+
+from services.shared.problems import field_problem
+from services.shared.store.sealing import Personal
+from services.shared.web.bodies import Name, RequestBody
+
+# CLDR also has two-letter codes for groups of countries, for parts of a country, and for tests. They are left out here.
+# The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get mail.
+_NOT_COUNTRIES: Final = frozenset(["AC", "CP", "CQ", "DG", "EA", "EU", "EZ", "IC", "QO", "TA", "UN", "XA", "XB", "ZZ"])
+COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("en").territories)) - _NOT_COUNTRIES
+
+# The characters that `Name` allows, or an empty text.
+_OPTIONAL: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
+_Optional = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL)]
+_POSTAL_CODE: Final = re.compile(r"[A-Za-z0-9 -]*")
+# Copied texts have dashes for a hyphen. Japanese keyboards type a minus, or the mark of a long vowel.
+_HYPHENS: Final = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2014\u2015\u2212\u30fc", "-"))
+
+
+class PostalAddress(Struct, frozen=True):
+    """A postal address, as services store it and answer with it. `country` is a code of ISO 3166-1, with two
+    letters."""
+
+    name: Personal[str]
+    line1: Personal[str]
+    line2: Personal[str]
+    postal_code: Personal[str]
+    city: Personal[str]
+    region: Personal[str]
+    country: Personal[str]
+    phone: Personal[str]
+
+
+class AddressInput(RequestBody, frozen=True):
+    name: Annotated[Name, Meta(examples=["Ada"])]
+    line1: Annotated[Name, Meta(examples=["12 Bell Yard"])]
+    city: Annotated[Name, Meta(examples=["London"])]
+    country: Annotated[
+        str,
+        Meta(
+            pattern=r"\A[A-Z]{2}\Z",
+            description="Two-letter country code (ISO 3166-1).",
+            examples=["GB"],
+            extra_json_schema={"enum": sorted(COUNTRIES)},
+        ),
+    ]
+    line2: _Optional = ""
+    postal_code: Annotated[
+        str,
+        Meta(
+            max_length=20,
+            pattern=_OPTIONAL,
+            description="Letters, digits, spaces and hyphens. Empty if the country has no postal codes.",
+            examples=["WC2A 2JR"],
+        ),
+    ] = ""
+    region: _Optional = ""
+    phone: Annotated[
+        str,
+        Meta(
+            max_length=64,
+            pattern=_OPTIONAL,
+            description="In any usual form. A number without a country code belongs to the country of the address.",
+            examples=["+44 20 7946 0018"],
+        ),
+    ] = ""
+
+
+def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
+    """Check an address, and return it as it is stored. `pointer` is the JSON pointer to the address in the body, for
+    error messages. Raises `Problem` `invalid_body`."""
+    if given.country not in COUNTRIES:
+        raise field_problem(f"{pointer}/country", "invalid_value", "This is not a country of ISO 3166-1")
+    if not (given.postal_code or given.phone):
+        return given
+    return msgspec.structs.replace(
+        given,
+        postal_code=_postal_code(given.postal_code, f"{pointer}/postal_code"),
+        phone=_phone(given.phone, given.country, f"{pointer}/phone"),
+    )
+
+
+def _postal_code(text: str, pointer: str) -> str:
+    # People also type full-width digits, and 〒 before a Japanese code.
+    code = unicodedata.normalize("NFKC", text).replace("〒", "").translate(_HYPHENS).strip()
+    code = "".join(str(unicodedata.decimal(sign, sign)) for sign in code)
+    if not _POSTAL_CODE.fullmatch(code):
+        raise field_problem(pointer, "invalid_postal_code", "A postal code has letters, digits, spaces and hyphens")
+    return code
+
+
+def _phone(text: str, country: str, pointer: str) -> str:
+    """Return the number with its country code, in groups: "+1 212-555-0100"."""
+    if not text.strip():
+        return ""
+    try:
+        number = phonenumbers.parse(text, country)
+    except phonenumbers.NumberParseException:
+        number = None
+    if number is None or not phonenumbers.is_possible_number(number):
+        detail = f"This is not a phone number of {country}. For another country, begin with + and the country code"
+        raise field_problem(pointer, "invalid_phone", detail)
+    reason = phonenumbers.is_possible_number_with_reason(number)
+    # Without its area code, the number with a country code would be somebody else's.
+    if reason == phonenumbers.ValidationResult.IS_POSSIBLE_LOCAL_ONLY:
+        raise field_problem(pointer, "invalid_phone", "This phone number lacks its area code")
+    return phonenumbers.format_number(number, phonenumbers.PhoneNumberFormat.INTERNATIONAL)

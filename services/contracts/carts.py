@@ -1,0 +1,73 @@
+"""The answers about carts."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from services.shared.store.ids import Timestamp
+
+
+class CartState(StrEnum):
+    ACTIVE = "active"
+    ORDERED = "ordered"
+
+
+class LineProblem(StrEnum):
+    """Why a line cannot be ordered now. An order of the cart would be refused with the same code."""
+
+    PRODUCT_UNAVAILABLE = "product_unavailable"
+    PRODUCT_CHANGED = "product_changed"
+    MIXED_CURRENCIES = "mixed_currencies"
+    TOTAL_TOO_LARGE = "total_too_large"
+    TOO_MANY_PIECES = "too_many_pieces"
+    INSUFFICIENT_STOCK = "insufficient_stock"
+
+
+class CartLineBody(Struct, frozen=True):
+    """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is null if the
+    product has no price in the cart's currency. `available` is the number of pieces that can be ordered now.
+
+    The problems `product_changed` and `mixed_currencies` mean that the shop has changed the product since it was put
+    into the cart. To order the changed product, put it into the cart again. If the cart has other products in the old
+    currency, use another cart."""
+
+    sku: str
+    quantity: int
+    name: str
+    unit_price: int | None
+    currency: str | None
+    total: int | None
+    available: int
+    problem: LineProblem | None
+
+
+class CartBody(Struct, frozen=True):
+    """A cart. `total` is the sum of the lines' totals, or null if it is too large for an order. `can_be_ordered` is
+    true if the cart is active and has lines, and no line has a problem. `currency` is null while there are no lines."""
+
+    id: int
+    user_id: int
+    state: CartState
+    version: int
+    currency: str | None
+    lines: tuple[CartLineBody, ...]
+    total: int | None
+    can_be_ordered: bool
+    order_id: int | None
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class CartItemBody(Struct, frozen=True):
+    """A cart in a list, without its lines and prices."""
+
+    id: int
+    state: CartState
+    version: int
+    currency: str | None
+    line_count: int
+    order_id: int | None
+    created_at: Timestamp
+    updated_at: Timestamp

@@ -1,0 +1,250 @@
+"""The answers about orders and their parts, as customers and staff see them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from enum import StrEnum
+from typing import Any
+
+from msgspec import Struct
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.states import (
+    OrderState,
+    PaymentState,
+    RefundState,
+    ReturnState,
+    ShipmentState,
+)
+from services.shared.store.ids import Timestamp
+
+
+class CaptureMode(StrEnum):
+    """When a payment is captured: as soon as it is authorised, or when staff ask for it."""
+
+    AUTOMATIC = "automatic"
+    MANUAL = "manual"
+
+
+class RefundOrigin(StrEnum):
+    """The party that gave the money back: the shop, a person at the provider's own desk, or the customer's bank (a
+    chargeback)."""
+
+    SHOP = "shop"
+    PROVIDER = "provider"
+    CHARGEBACK = "chargeback"
+
+
+class LineItem(Struct, frozen=True, gc=False):
+    """Some pieces of one product."""
+
+    sku: str
+    quantity: int
+
+
+def added(*parts: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
+    """Return the sum of several lists of goods, with one entry for each product."""
+    counts: Counter[str] = Counter()
+    for lines in parts:
+        for one in lines:
+            counts[one.sku] += one.quantity
+    return tuple(LineItem(sku, count) for sku, count in counts.items())
+
+
+def without(lines: tuple[LineItem, ...], less: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
+    """Return `lines` without the pieces of `less`. Each product may be in `less` only once."""
+    gone = {one.sku: one.quantity for one in less}
+    left = (LineItem(one.sku, one.quantity - gone.get(one.sku, 0)) for one in lines)
+    return tuple(one for one in left if one.quantity > 0)
+
+
+class PaymentStatus(StrEnum):
+    """How far the order is paid. It follows from the authorised, captured and refunded amounts. An order that costs
+    nothing is `paid` once it is confirmed."""
+
+    NONE = "none"
+    AUTHORISED = "authorised"
+    PARTIALLY_PAID = "partially_paid"
+    PAID = "paid"
+    PARTIALLY_REFUNDED = "partially_refunded"
+    REFUNDED = "refunded"
+
+
+class FulfilmentStatus(StrEnum):
+    """How far the order is shipped and delivered. It follows from the quantities of the lines."""
+
+    NONE = "none"
+    PARTIAL = "partial"
+    SHIPPED = "shipped"
+    DELIVERED = "delivered"
+
+
+class OrderLineBody(Struct, frozen=True):
+    """One product in an order. Name and price are those of the moment when the order was placed. `shipped`,
+    `delivered`, `cancelled` and `returned` are numbers of pieces."""
+
+    sku: str
+    name: str
+    quantity: int
+    unit_price: int
+    total: int
+    shipped: int
+    delivered: int
+    cancelled: int
+    returned: int
+
+
+class OrderBody(Struct, frozen=True):
+    """An order. Amounts are in minor units of `currency`. `refunded` does not include pending refunds. `return_status`
+    is the state of the newest return."""
+
+    id: int
+    number: str
+    user_id: int
+    state: OrderState
+    payment_status: PaymentStatus
+    fulfilment_status: FulfilmentStatus
+    return_status: ReturnState | None
+    currency: str
+    lines: tuple[OrderLineBody, ...]
+    total: int
+    authorised: int
+    captured: int
+    refunded: int
+    created_at: Timestamp
+    expires_at: Timestamp | None
+    cancel_reason: str | None
+    cart_id: int | None
+
+
+class OrderTotalBody(Struct, frozen=True):
+    """An order with only its owner and its total, in minor units."""
+
+    id: int
+    user_id: int
+    total: int
+
+
+class StaffOrderBody(Struct, frozen=True):
+    """An order with details for staff. `attention_codes` says why staff have to look at it, the oldest reason first.
+    `needs_attention` is the newest of these codes. `ship_to` is the delivery address."""
+
+    order: OrderBody
+    needs_attention: str | None
+    attention_codes: tuple[str, ...]
+    ship_to: PostalAddress | None
+
+
+class PaymentBody(Struct, frozen=True):
+    """An attempt to pay an order. In the state `requires_action` the customer has to open `action_url`. `failure` says
+    why the attempt failed."""
+
+    order_id: int
+    attempt: int
+    state: PaymentState
+    amount: int
+    currency: str
+    capture: CaptureMode
+    authorised: int
+    captured: int
+    refunded: int
+    action_url: str | None
+    failure: str | None
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill": "goodwill"}):
+    """Money that goes back to the customer. `payment` is the attempt that is refunded. `note` says how the money of a
+    failed refund was given back by other means. `goodwill`: the refund was not for the goods. `origin` says who made
+    it: the shop, somebody at the provider, or the customer's bank (a chargeback)."""
+
+    order_id: int
+    number: int
+    state: RefundState
+    amount: int
+    currency: str
+    reason: str
+    attempt: int
+    return_number: int | None
+    failure: str | None
+    note: str | None
+    is_goodwill: bool
+    origin: RefundOrigin
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class ShipmentBody(Struct, frozen=True):
+    """A parcel. `lines` are the pieces that were sent, and `missing` those that got lost. `reason` says why goods did
+    not arrive. `restocked` are the pieces that came back and can be sold again."""
+
+    order_id: int
+    number: int
+    state: ShipmentState
+    lines: tuple[LineItem, ...]
+    carrier: str
+    tracking: str
+    reason: str | None
+    missing: tuple[LineItem, ...]
+    restocked: tuple[LineItem, ...]
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class ReturnBody(Struct, frozen=True, rename={"refund_number": "refund"}):
+    """Goods that a customer sends back. `lines` are the pieces that the customer announced, and `received` those that
+    arrived. `restocked` are those that can be sold again; the others were scrapped. `refund` is the number of the
+    newest refund for the return."""
+
+    order_id: int
+    number: int
+    state: ReturnState
+    lines: tuple[LineItem, ...]
+    reason: str
+    note: str | None
+    received: tuple[LineItem, ...]
+    restocked: tuple[LineItem, ...]
+    refund_number: int | None
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class NoteBody(Struct, frozen=True):
+    """A note of staff on an order. `user_id` is its author."""
+
+    number: int
+    text: str
+    user_id: int
+    created_at: Timestamp
+
+
+class EventBody(Struct, frozen=True):
+    """Something that happened to an order. `type` names the thing and its new state: `payment.authorised`. `actor` is
+    the user who gave the command. Only staff see it, in lists."""
+
+    seq: int
+    type: str
+    at: Timestamp
+    data: dict[str, Any]
+    actor: int | None = None
+
+
+class IntervalStatistics(Struct, frozen=True):
+    """The orders that were placed in one interval, as they are now. `paid` are confirmed or completed. `lost` are
+    cancelling, cancelled or expired. The others wait for payment. `revenue` is the captured less the refunded money, in
+    minor units by currency. Pending refunds are not subtracted. If nothing was captured, the currency is left out."""
+
+    begins_at: Timestamp
+    placed: int
+    paid: int
+    lost: int
+    revenue: dict[str, int]
+
+
+class StatisticsBody(Struct, frozen=True):
+    """All intervals of a period, the oldest first. If `is_complete` is false, the period has too many orders, and the
+    oldest ones are not counted."""
+
+    intervals: list[IntervalStatistics]
+    is_complete: bool

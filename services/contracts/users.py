@@ -1,0 +1,72 @@
+"""The answers about accounts and sessions."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from services.contracts.addresses import PostalAddress
+from services.shared.store.ids import Timestamp
+from services.shared.web.tokens import Role
+
+
+class AccountBody(Struct, frozen=True):
+    id: int
+    email: str
+    name: str
+    age: int
+    role: Role
+    created_at: Timestamp
+
+
+class AccountForStaffBody(AccountBody, frozen=True):
+    is_blocked: bool
+    blocked_reason: str
+
+
+class SessionBody(Struct, frozen=True):
+    """Tokens of a session. `expires_in` says for how many seconds the access token is valid, `refresh_expires_in` for
+    how many the refresh token."""
+
+    access_token: str
+    token_type: str
+    expires_in: int
+    user_id: int
+    refresh_token: str
+    refresh_expires_in: int
+    session_id: str
+
+
+class SessionExport(Struct, frozen=True, rename={"refreshed_at": "last_used_at"}):
+    id: str
+    created_at: Timestamp
+    refreshed_at: Timestamp
+    expires_at: Timestamp
+    address: str
+    user_agent: str
+
+
+class SessionItem(SessionExport, frozen=True):
+    is_current: bool
+
+
+class SessionList(Struct, frozen=True):
+    """All sessions: at most twenty, so there is only one page."""
+
+    data: list[SessionItem]
+    has_more: bool = False
+    next_cursor: str | None = None
+
+
+class ErasureBody(Struct, frozen=True):
+    """The account is erased. By `free_by` all copies of it are gone, also in backups. Only unfinished orders may keep a
+    delivery address for longer. By `orders_free_by` these addresses are gone as well."""
+
+    id: int
+    erased_at: Timestamp
+    free_by: Timestamp
+    orders_free_by: Timestamp
+
+
+class AddressBody(PostalAddress, frozen=True):
+    id: int
+    created_at: Timestamp

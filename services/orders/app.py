@@ -1,0 +1,91 @@
+"""The order service over HTTP: products, stock, carts, orders, payments, shipments, returns. Its page `/docs` shows
+every endpoint.
+
+If the path of a request names an unknown product, the answer is 404. If the body of an order names one, the answer is
+422 with a pointer to the line.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+from msgspec import Struct
+
+import kvstore
+from services.orders.api import OrderEndpoints
+from services.orders.catalogue.api import CategoryApi, PictureApi, ProductApi, StockApi
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.categories import Categories
+from services.orders.catalogue.limits import Limits
+from services.orders.catalogue.pictures import Pictures
+from services.orders.catalogue.search import ProductSearch
+from services.orders.checkout.api import CartApi
+from services.orders.checkout.carts import Carts
+from services.orders.checkout.placement import OrderPlacement
+from services.orders.event_stream import EventFeed
+from services.orders.fulfilment.api import FulfilmentEndpoints
+from services.orders.order.order_store import OrderStore
+from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
+from services.orders.payments.loading import OpenProvider, open_sandbox
+from services.orders.staff.api import NoteEndpoints
+from services.orders.staff.notes import OrderNotes
+from services.shared.customer_keys import keys_checked
+from services.shared.store.idempotency import Idempotency
+from services.shared.web.app import new_app
+from services.shared.web.endpoints import Api
+from services.shared.web.limits import Allowance, Limit
+from services.shared.web.logs import AccessLog
+from services.shared.web.signing_keys import SigningKeys
+from services.shared.web.tokens import Tokens
+from services.shared.work.api import WorkEndpoints
+
+PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the payment on a bank's page
+
+
+class Settings(Struct, frozen=True, kw_only=True):
+    """The settings of a deployment. Each process calls `provider` once, with its HTTP client. Without an `allowance`,
+    customers may have any amount stored."""
+
+    provider: OpenProvider = open_sandbox
+    pay_within_s: float = PAY_WITHIN_S
+    limits: Limits = Limits()
+    allowance: Allowance | None = None
+
+
+def create_app(
+    store: kvstore.Client,
+    access_log: AccessLog | None = None,
+    limit: Limit | None = None,
+    settings: Settings | None = None,
+) -> web.Application:
+    settings = settings or Settings()
+    catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
+    placement = OrderPlacement(store, catalogue, carts, int(settings.pay_within_s * 1000), settings.limits)
+    tokens = Tokens(SigningKeys(store))
+    api = Api(
+        "Order service",
+        "Products, stock, carts, orders, payments, shipments and returns.",
+        tokens,
+        Idempotency(store),
+        limit,
+        settings.allowance,
+    )
+    pictures = Pictures(store, catalogue)
+    api.add(ProductApi(catalogue, ProductSearch(store), pictures), tag="Products")
+    api.add(PictureApi(pictures), tag="Products")
+    api.add(CategoryApi(Categories(store, catalogue)), tag="Products")
+    api.add(StockApi(catalogue), tag="Stock")
+    api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
+    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens)), tag="Orders")
+    api.add(PaymentEndpoints(orders), tag="Payments and refunds")
+    api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
+    webhooks = WebhookEndpoints(store, settings.provider)
+    api.add(webhooks, tag="Webhooks")
+    api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
+    api.add(WorkEndpoints(store), tag="Work of staff")
+    app = new_app(store, api, access_log)
+    app.cleanup_ctx.append(partial(keys_checked, store))
+    app.cleanup_ctx.append(webhooks.running)
+    return app

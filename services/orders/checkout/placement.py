@@ -1,0 +1,361 @@
+"""Placing an order: one transaction, which is one round trip to the store.
+
+The transaction compares
+- that there is no idempotency record, and no order with the same id;
+- that the customer's account is not erased. This process may not know yet that the session has ended;
+- that each product's record is unchanged since its price was read. The cache may be stale: then the transaction fails
+  and returns the new records, and the order is priced again;
+- that the cart is unchanged, if the order is placed from one.
+
+It writes
+- the stock of each product: `Add(on_hand, -quantity, min=…)` and `Add(reserved, +quantity, max=…)`. The quantities of
+  one product are summed first. If there is too little stock, the store refuses the whole transaction. The bounds also
+  make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`);
+- the order with its prices, its delivery address, its index entries, and the job for its expiry;
+- the cart as ordered, and the idempotency record. The answer to a copy of the request is made again from the order.
+
+An order that costs nothing is confirmed at once, and its stock is allocated.
+
+Stock is never compared. So customers who buy the same product at the same time do not make each other's transactions
+fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Annotated, Any, ClassVar, Final
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+import kvstore
+from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.currencies import amount_text
+from services.contracts.states import ORDER, OrderEvent
+from services.orders.catalogue.catalogue import Catalogue, StoredProduct
+from services.orders.catalogue.limits import Limits
+from services.orders.catalogue.records import Sku, allocated_key
+from services.orders.catalogue.search import Currency
+from services.orders.checkout.carts import (
+    CartLine,
+    Carts,
+    StoredCart,
+    cart_operations,
+    check_active,
+    ordered,
+    read_cart,
+)
+from services.orders.checkout.unpaid_limits import UnpaidLimits
+from services.orders.order.bodies import placed_body
+from services.orders.order.draft import creation
+from services.orders.order.records import (
+    LINES_MAX,
+    TOTAL_MAX,
+    Order,
+    OrderLine,
+    ShipTo,
+    StockHeld,
+    decode_order,
+    order_key,
+)
+from services.shared.problems import FieldError, Problem, field_problem
+from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
+from services.shared.store.personal_data import SHOP, erased_key, personal_data
+from services.shared.store.records import record_of
+from services.shared.store.sessions import session_ended
+from services.shared.web.bodies import RequestBody
+
+_STOCK_MARGIN: Final = attrgetter("stock_margin")
+_PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
+
+
+class LineItemInput(RequestBody, frozen=True):
+    """Some pieces of one product, as a client sends them."""
+
+    sku: Sku
+    quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[1])]
+
+
+class OrderLineInput(LineItemInput, frozen=True):
+    """A line of an order to place."""
+
+    name: Annotated[
+        str,
+        Meta(
+            max_length=200,
+            description="The product's name, as the customer saw it. If the product has another name now, the order is "
+            "refused.",
+        ),
+    ] = ""
+
+
+class OrderInput(RequestBody, frozen=True):
+    """An order to place. Send either `lines` or `cart_id`. If several lines have the same product, the order has one
+    line for it. Send `cart_version`, `expected_total` and `expected_currency` as the customer saw them: if the cart or
+    the total has changed, the order is refused."""
+
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
+        "dependentRequired": {"cart_version": ["cart_id"]},
+        "examples": [{"lines": [{"sku": "mug-blue", "quantity": 1}]}],
+    }
+
+    lines: Annotated[tuple[OrderLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)] | UnsetType = UNSET
+    cart_id: Id | UnsetType = UNSET
+    cart_version: Annotated[int, Meta(ge=1, le=ID_MAX)] | UnsetType = UNSET
+    ship_to: AddressInput | UnsetType = UNSET
+    expected_total: Annotated[int, Meta(ge=0, le=TOTAL_MAX)] | UnsetType = UNSET
+    expected_currency: Currency | UnsetType = UNSET
+
+
+class RequestedLines(Struct, frozen=True):
+    """The lines to order. They come from the request, or from `cart`. `lease` is the new lease of the cart."""
+
+    lines: Sequence[OrderLineInput | CartLine]
+    cart: StoredCart | None = None
+    lease: int = 0
+
+    def pointer(self, position: int, field: str) -> str:
+        """Return a JSON pointer to the part of the request that a problem with this line is about."""
+        return "/cart_id" if self.cart is not None else f"/lines/{position}/{field}"
+
+
+class OrderPlacement:
+    """Places orders. One per process."""
+
+    def __init__(
+        self, store: kvstore.Client, catalogue: Catalogue, carts: Carts, pay_within_ms: int, limits: Limits
+    ) -> None:
+        self._store = store
+        self._personal = personal_data(store)
+        self._catalogue = catalogue
+        self._carts = carts
+        self._pay_within_ms = pay_within_ms
+        self._limits = limits
+        self._unpaid = UnpaidLimits(store, catalogue, limits)
+        self._ids = Ids()
+
+    async def place(self, command: IdempotentRequest, user_id: int, given: OrderInput) -> Answer:
+        """Place an order. Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
+        `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
+        `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
+        `contended`, `invalid_token`."""
+        if (given.lines is UNSET) is (given.cart_id is UNSET):
+            raise field_problem("", "invalid_value", "Send either lines or a cart_id")
+        if given.cart_id is UNSET and given.cart_version is not UNSET:
+            raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
+        if given.ship_to is not UNSET:
+            given = msgspec.structs.replace(given, ship_to=checked_address(given.ship_to, "/ship_to"))
+        is_first = True
+        products: list[StoredProduct] = []
+
+        async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
+            nonlocal is_first, products, given
+            if found and await self._store.get(erased_key(user_id)) is not None:
+                raise session_ended()
+            for stored, read in zip(products, found, strict=False):
+                self._catalogue.learn(stored.product.sku, record_of(read))
+            requested = await self._requested_lines(given, user_id)
+            may_be_stale, is_first = is_first, False
+            try:
+                products, order = await self._price(given, requested, user_id)
+            except Problem as problem:
+                if not may_be_stale:
+                    raise
+                # The cached products may be stale. Read them again, and decide again.
+                self._catalogue.forget(line.sku for line in requested.lines)
+                if problem.code == "unknown_product" and given.lines is not UNSET:
+                    requested = RequestedLines(await self._with_canonical_skus(given.lines))
+                    given = msgspec.structs.replace(given, lines=requested.lines)
+                products, order = await self._price(given, requested, user_id)
+            unchanged: list[kvstore.Compare] = []
+            if not all(map(_STOCK_MARGIN, products)):
+                unchanged = self._unpaid.first_order(order, products)
+                if not unchanged:
+                    products, unchanged = await self._unpaid.allow(order, products)
+            ship_to = b""
+            if given.ship_to is not UNSET:
+                ship_to = await self._personal.encode(ShipTo(**msgspec.structs.asdict(given.ship_to)), SHOP)
+            return self._attempt(ship_to, requested, products, order, unchanged)
+
+        return await command.run(self._store, prepare, self._first_answer)
+
+    async def _first_answer(self, order_id: int, expires_ms: int) -> bytes:
+        """Return the body with which an order was answered when it was placed."""
+        record = await self._store.get(order_key(order_id))
+        assert record is not None, "one transaction writes an order and its answer, and orders are never deleted"
+        return placed_body(decode_order(record.value), expires_ms)
+
+    async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
+        """Return the lines with their SKUs as the shop typed them."""
+        return tuple(
+            [msgspec.structs.replace(line, sku=await self._catalogue.canonical_sku(line.sku)) for line in lines]
+        )
+
+    async def _requested_lines(self, given: OrderInput, user_id: int) -> RequestedLines:
+        """Return the lines to order. Raises `Problem`: `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`."""
+        if given.lines is not UNSET:
+            return RequestedLines(given.lines)
+        assert given.cart_id is not UNSET
+        stored = await read_cart(self._store, user_id, given.cart_id)
+        cart = stored.cart
+        check_active(cart)
+        # Ordering the cart raised its version. If that order has ended early, the version before it is also valid.
+        if given.cart_version not in (UNSET, cart.version, cart.version - stored.was_ordered):
+            detail = f"The cart has version {cart.version} now"
+            raise field_problem("/cart_version", "cart_changed", detail, problem="cart_changed")
+        if not cart.lines:
+            raise field_problem("/cart_id", "cart_empty", "Put something into the cart first", problem="cart_empty")
+        return RequestedLines(cart.lines, stored, await self._carts.lease())
+
+    async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredProduct]:
+        """Return the products, and read those that are not cached. Raises `Problem` `unknown_product`."""
+        await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
+        products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
+        if len(products) < len(skus):
+            unknown = set(skus) - {stored.product.sku for stored in products}
+            raise _line_problem("unknown_product", "There is no product {}", unknown, requested)
+        return products
+
+    async def _price(
+        self, given: OrderInput, requested: RequestedLines, user_id: int
+    ) -> tuple[list[StoredProduct], Order]:
+        """Return the products, and the order with their prices. Raises `Problem`."""
+        demand: dict[str, int] = {}
+        for line in requested.lines:
+            demand[line.sku] = demand.get(line.sku, 0) + line.quantity
+        skus = sorted(demand)
+        products = list(filter(None, map(self._catalogue.cached, skus)))
+        if len(products) < len(skus):
+            products = await self._load(skus, requested)
+        _check_for_sale(products, requested)
+        order = self._order(products, demand, user_id, requested)
+        if given.expected_total not in (UNSET, order.total):
+            raise _total_changed(order, "expected_total")
+        if given.expected_currency not in (UNSET, order.currency):
+            raise _total_changed(order, "expected_currency")
+        return products, order
+
+    def _order(
+        self, products: Sequence[StoredProduct], demand: dict[str, int], user_id: int, requested: RequestedLines
+    ) -> Order:
+        """Return the new order. `demand` is the quantity of each SKU. Raises `Problem`: `mixed_currencies`,
+        `too_many_pieces`, `total_too_large`."""
+        cart = requested.cart
+        currency = products[0].product.currency if cart is None else cart.cart.currency
+        lines: list[OrderLine] = []
+        total = 0
+        for stored in products:
+            product = stored.product
+            if product.currency != currency:
+                detail = f"The order is in {currency}, and {product.sku} is sold in {product.currency}"
+                raise Problem("mixed_currencies", detail if cart is None else f"{detail} now: use another cart for it")
+            quantity = demand[product.sku]
+            limit = self._limits.in_order(product.customer_limit)
+            if quantity > limit:
+                detail = f"An order may have at most {limit} pieces of {{}}"
+                raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
+            amount = quantity * product.price
+            total += amount
+            lines.append(OrderLine(product.sku, product.name, quantity, product.price, amount))
+        if total > TOTAL_MAX:
+            raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
+        order_id, now = self._ids.next(), now_ms()
+        return Order(
+            id=order_id,
+            number=order_number(order_id),
+            user_id=user_id,
+            state=_PLACED if total else ORDER.next(_PLACED, OrderEvent.PAY),
+            currency=currency,
+            lines=tuple(lines),
+            total=total,
+            created_ms=now,
+            expires_ms=now + self._pay_within_ms,
+            updated_ms=now,
+            stock=StockHeld.RESERVED if total else StockHeld.ALLOCATED,
+            events=1,
+            cart_id=0 if cart is None else cart.cart.id,
+        )
+
+    def _attempt(
+        self,
+        ship_to: bytes,
+        requested: RequestedLines,
+        products: Sequence[StoredProduct],
+        order: Order,
+        unchanged: Sequence[kvstore.Compare],
+    ) -> Attempt:
+        """Return the transaction that places the order. It fails if a product or the cart has changed, if another
+        order has the same id, or if the account is erased."""
+        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased_key(order.user_id)), *unchanged]
+        success: list[kvstore.Operation] = []
+        for stored, line in zip(products, order.lines, strict=True):
+            compare.append(stored.unchanged)
+            if order.total:
+                success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=stored.stock_margin))
+                success.append(kvstore.Add(stored.reserved_key, line.quantity, max=stored.stock_margin or None))
+            else:
+                success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=0))
+                success.append(kvstore.Add(allocated_key(line.sku), line.quantity))
+        success += creation(order, ship_to)
+        if requested.cart is not None:
+            compare.append(requested.cart.unchanged)
+            success += cart_operations(ordered(requested.cart, order.id), requested.lease)
+
+        def refused(refusal: kvstore.Refused) -> Problem | None:
+            if refusal.code != "out_of_range":
+                raise refusal
+            position = refusal.operation[0] // 2
+            if order.total and products[position].stock_margin:
+                self._catalogue.learn_stock_margin(products[position].product.sku, 0)
+                return None
+            return _insufficient(order.lines[position], requested)
+
+        def done(result: kvstore.TxnResult) -> None:
+            if order.total and unchanged:
+                self._unpaid.learn(products, result.results)
+
+        body = placed_body(order, order.expires_ms)
+        answer = Answer(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
+        return Attempt(answer, compare, success, [stored.read for stored in products], refused, done)
+
+
+def _check_for_sale(products: Sequence[StoredProduct], requested: RequestedLines) -> None:
+    """Raise `Problem` unless the products are sold as the customer saw them: `product_unavailable`,
+    `product_changed`."""
+    names: dict[str, str] = {}
+    for stored in products:
+        if stored.product.is_active:
+            names[stored.product.sku] = stored.product.name
+    if len(names) < len(products):
+        archived = {stored.product.sku for stored in products} - names.keys()
+        raise _line_problem("product_unavailable", "{} is not for sale any more", archived, requested)
+    changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
+    if changed:
+        raise _line_problem("product_changed", "{} has another name now: show it again", changed, requested)
+
+
+def _total_changed(order: Order, field: str) -> Problem:
+    detail = f"The total is {amount_text(order.total, order.currency)} now"
+    return field_problem(f"/{field}", "total_changed", detail, problem="total_changed")
+
+
+def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLines, field: str = "sku") -> Problem:
+    """Return a problem with pointers to the lines of `skus`. `detail` has `{}` in the place of the SKU."""
+    return Problem(
+        code,
+        detail.format(min(skus)),
+        errors=tuple(
+            FieldError(requested.pointer(position, field), code, detail.format(line.sku))
+            for position, line in enumerate(requested.lines)
+            if line.sku in skus
+        ),
+    )
+
+
+def _insufficient(short: OrderLine, requested: RequestedLines) -> Problem:
+    detail = f"There are fewer than {short.quantity} pieces of {{}}"
+    return _line_problem("insufficient_stock", detail, {short.sku}, requested, "quantity")

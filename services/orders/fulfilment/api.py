@@ -1,0 +1,247 @@
+"""Endpoints of shipments and returns."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+
+from services.contracts.orders import ReturnBody, ShipmentBody
+from services.orders.api import LineItems, line_items
+from services.orders.checkout.placement import LineItemInput
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order.bodies import part_body
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import LINES_MAX, Return, Shipment
+from services.orders.payments.api import Number
+from services.orders.payments.provider import AMOUNT_MAX
+from services.shared.store.idempotency import Answer
+from services.shared.store.ids import Id
+from services.shared.store.records import encode
+from services.shared.web.answers import json_response
+from services.shared.web.bodies import Name, RequestBody, Text
+from services.shared.web.endpoints import Access, Call, get, post
+from services.shared.web.etags import tagged_response
+
+
+class ShipmentInput(RequestBody, frozen=True):
+    """The pieces in a parcel, its carrier, and the carrier's tracking number."""
+
+    lines: LineItems
+    carrier: Name
+    tracking: Name
+
+
+class ReturnInput(RequestBody, frozen=True):
+    """The pieces that the customer wants to return, and why."""
+
+    lines: LineItems
+    reason: Text
+
+
+class LossInput(RequestBody, frozen=True):
+    """A loss. `lines` are the missing pieces. Without `lines`, the whole shipment is lost."""
+
+    reason: Text
+    lines: LineItems | None = None
+
+
+class TakeBackInput(RequestBody, frozen=True):
+    """A shipment that came back. `restocked` are the pieces that can be sold again; the others are scrapped."""
+
+    reason: Text
+    restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
+
+
+class DecisionInput(RequestBody, frozen=True):
+    """A note about the decision on a return."""
+
+    note: Text
+
+
+class ReceiptInput(RequestBody, frozen=True):
+    """Returned goods that arrived. `received` are the pieces that arrived now; without it, all announced pieces
+    arrived. The others can be received later. `restocked` are those of them that can be sold again; the others are
+    scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the pieces is
+    refunded, less earlier refunds for them."""
+
+    note: Text
+    received: LineItems | None = None
+    restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
+    refund_amount: Annotated[int, Meta(ge=0, le=AMOUNT_MAX)] | None = None
+
+
+class FulfilmentEndpoints:
+    def __init__(self, orders: OrderStore) -> None:
+        self._orders = orders
+
+    @post(
+        "/v1/orders/{id}/shipments",
+        {201: ShipmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "not_in_order", "not_paid", "no_delivery_address", "insufficient_stock"),
+    )
+    async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Answer:
+        """Ship lines of an order, or parts of them
+
+        The order needs a delivery address. Use this also to replace the goods of a lost parcel: the new pieces are
+        taken from the stock on hand.
+        """
+
+        def ship(draft: Draft) -> Shipment:
+            return fulfilment_rules.ship(draft, line_items(draft, body.lines), body.carrier, body.tracking)
+
+        return await self._orders.change(call.command, call.caller, id, ship)
+
+    @get("/v1/orders/{id}/shipments", {200: list[ShipmentBody]}, access=Access.SIGNED_IN)
+    async def list_shipments(self, call: Call, id: Id) -> web.Response:
+        """List an order's shipments, the oldest first"""
+        found = await self._orders.read_for(call.caller, id)
+        return json_response(encode(list(map(part_body, found.shipments.values()))))
+
+    @get("/v1/orders/{id}/shipments/{number}", {200: ShipmentBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_shipment(self, call: Call, id: Id, number: Number) -> web.Response:
+        """Read a shipment"""
+        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Shipment, number))
+
+    @post(
+        "/v1/orders/{id}/shipments/{number}/deliver",
+        {200: ShipmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def deliver_shipment(self, call: Call, id: Id, number: Number) -> Answer:
+        """Mark a shipment as delivered"""
+        return await self._orders.change(call.command, call.caller, id, fulfilment_rules.deliver, number)
+
+    @post(
+        "/v1/orders/{id}/shipments/{number}/lose",
+        {200: ShipmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "not_in_order"),
+    )
+    async def lose_shipment(self, call: Call, id: Id, number: Number, body: LossInput) -> Answer:
+        """Mark a shipment as lost, or a part of it
+
+        The lost goods are written off. Then ship the order's lines again, or cancel them to refund their price.
+        """
+
+        def lose(draft: Draft) -> Shipment:
+            lost = None if body.lines is None else line_items(draft, body.lines)
+            return fulfilment_rules.lose(draft, number, lost, body.reason)
+
+        return await self._orders.change(call.command, call.caller, id, lose)
+
+    @post(
+        "/v1/orders/{id}/shipments/{number}/take-back",
+        {200: ShipmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "not_in_order"),
+    )
+    async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Answer:
+        """Receive a shipment that came back undelivered
+
+        Then ship the order's lines again, perhaps to another address, or cancel them to refund their price.
+        """
+
+        def take_back(draft: Draft) -> Shipment:
+            return fulfilment_rules.take_back(draft, number, line_items(draft, body.restocked), body.reason)
+
+        return await self._orders.change(call.command, call.caller, id, take_back)
+
+    @post(
+        "/v1/orders/{id}/returns",
+        {201: ReturnBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        problems=("order_state", "not_in_order"),
+    )
+    async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Answer:
+        """Request a return of delivered goods"""
+
+        def request(draft: Draft) -> Return:
+            return fulfilment_rules.request_return(draft, line_items(draft, body.lines), body.reason)
+
+        return await self._orders.change(call.command, call.caller, id, request)
+
+    @get("/v1/orders/{id}/returns", {200: list[ReturnBody]}, access=Access.SIGNED_IN)
+    async def list_returns(self, call: Call, id: Id) -> web.Response:
+        """List an order's returns, the oldest first"""
+        found = await self._orders.read_for(call.caller, id)
+        return json_response(encode(list(map(part_body, found.returns.values()))))
+
+    @get("/v1/orders/{id}/returns/{number}", {200: ReturnBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_return(self, call: Call, id: Id, number: Number) -> web.Response:
+        """Read a return"""
+        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Return, number))
+
+    @post(
+        "/v1/orders/{id}/returns/{number}/approve",
+        {200: ReturnBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def approve_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
+        """Approve a return
+
+        The customer may send the goods then.
+        """
+        return await self._orders.change(
+            call.command, call.caller, id, fulfilment_rules.approve_return, number, body.note
+        )
+
+    @post(
+        "/v1/orders/{id}/returns/{number}/reject",
+        {200: ReturnBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def reject_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
+        """Reject a return"""
+        return await self._orders.change(
+            call.command, call.caller, id, fulfilment_rules.reject_return, number, body.note
+        )
+
+    @post(
+        "/v1/orders/{id}/returns/{number}/receive",
+        {200: ReturnBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
+    )
+    async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Answer:
+        """Receive returned goods, and refund them
+
+        If only some of the goods have arrived, the return stays open for the others.
+        """
+
+        def receive(draft: Draft) -> Return:
+            arrived = None if body.received is None else line_items(draft, body.received)
+            restocked = line_items(draft, body.restocked)
+            return fulfilment_rules.receive_return(draft, number, arrived, restocked, body.refund_amount, body.note)
+
+        return await self._orders.change(call.command, call.caller, id, receive)
+
+    @post(
+        "/v1/orders/{id}/returns/{number}/close",
+        {200: ReturnBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
+        """Close a return of which goods never arrived
+
+        The missing pieces are not refunded. The customer may request another return of them.
+        """
+        return await self._orders.change(
+            call.command, call.caller, id, fulfilment_rules.close_return, number, body.note
+        )

@@ -1,0 +1,367 @@
+"""The handlers of the order service's jobs: they talk to the payment provider, and let orders expire.
+
+`services/orders/payments/provider.py` has the rules for callers of a provider. This module keeps them as follows:
+- A request's key and content are in the payment's record before the request is sent, and never change after that.
+- If there is no usable answer, ask the provider for the result of the key. If it has none, send the same request again.
+- A request that the provider refuses has had no effect.
+
+Only one worker at a time does the job of a payment. But the customer may cancel the order at the same time, for
+example. Then the payment's state has changed when the answer of the provider comes. So the handler writes nothing, and
+the job is tried again at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+import structlog
+from msgspec import Struct
+
+import kvstore
+from services.contracts.jobs import FORGET_CUSTOMER
+from services.contracts.states import TAKEN, PaymentState, RefundState
+from services.orders.erasure import forget_customer
+from services.orders.order import cancellation_rules
+from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import Payment
+from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.provider import (
+    Authorise,
+    Capture,
+    Charge,
+    Declined,
+    Operation,
+    Pending,
+    Provider,
+    ProviderRefused,
+    ProviderUnknown,
+    Refund,
+    RequiresAction,
+    Result,
+    Succeeded,
+    Void,
+    request_key,
+)
+from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
+from services.shared.store.ids import now_ms, order_number
+from services.shared.web.tracing import traceparent
+from services.shared.work import jobs
+from services.shared.work.jobs import UNREADABLE, Again, Job, JobRun, Park
+from services.shared.work.worker import STORE_REFUSED, Handler
+
+# Reason codes of jobs that are tried again or parked. docs/services.md lists them.
+PROVIDER_UNKNOWN: Final = "provider_unknown"
+PROVIDER_BUSY: Final = "provider_busy"
+PROVIDER_PENDING: Final = "provider_pending"
+PAYMENT_MOVED: Final = "payment_moved"
+VOID_REFUSED: Final = "void_refused"
+PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund, and not a reason of a job
+
+# The reasons for which a job may be parked, and what staff can do. `internal`, a bug, is not in the list.
+PARK_REASONS: Final = {
+    PROVIDER_UNKNOWN: "The provider gave no usable answer for hours. Retry when it works again.",
+    PROVIDER_BUSY: "The provider accepted no request for hours. It is too busy, or it does not accept the shop's API"
+    " key. The worker's log has its message. Retry when the cause is gone.",
+    PROVIDER_PENDING: "The provider has had no result for hours. Ask the provider, then retry.",
+    PAYMENT_MOVED: "The payment changed during each attempt. Retry.",
+    VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
+    "contended": "Others kept changing the order. Retry.",
+    "mailer_failed": "The mailer accepts no mail. Retry when it works again.",
+    STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
+    UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all workers,"
+    " then retry.",
+    "unknown_kind": "No worker knows this kind of job. Perhaps all have an older version. Upgrade them, then retry.",
+}
+
+# Each poll fails only if somebody changed the order while the provider was asked about the charge.
+_POLLS_MAX: Final = 8
+# Looks that fail within this time share one new job, which is due at the end of it. Otherwise each webhook and each
+# customer who comes back from the bank would leave a job while the provider is away.
+POLL_AGAIN_MS: Final = 10_000
+
+log = structlog.get_logger("services.orders")
+
+
+class OrderJobs:
+    """The handlers of all jobs of the order service. One per worker process."""
+
+    def __init__(self, store: kvstore.Client, provider: Provider) -> None:
+        self._orders = OrderStore(store)
+        self._provider = provider
+        self.handlers: Final[dict[str, Handler]] = {
+            PAYMENT_JOB: self.do_payment,
+            REFUND_JOB: self.do_refund,
+            EXPIRY_JOB: self.do_expiry,
+            RECONCILE_JOB: partial(reconcile_page, store),
+            FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
+        }
+
+    async def also_parked(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
+        """If a job of an order is parked, mark the order in the same transaction, so that staff look at it."""
+        if job.kind not in (PAYMENT_JOB, REFUND_JOB, EXPIRY_JOB):
+            return [], []
+        found = await self._orders.read(int(job.subject.partition("-")[0]))
+        if found is None:
+            return [], []
+        draft = Draft(found, now_ms())
+        draft.want_attention(code)
+        return [draft.unchanged], draft.operations()
+
+    async def do_expiry(self, run: JobRun) -> None:
+        """Let an order expire."""
+        await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
+
+    # --- payments -----------------------------------------------------------------------------------------------------
+
+    async def do_payment(self, run: JobRun) -> None:
+        """Do the next thing for a payment. Its state says what that is."""
+        order_id, attempt = _subject(run)
+        found = await self._orders.read(order_id)
+        payment = found.payments.get(attempt) if found is not None else None
+        if found is None or payment is None:  # a webhook about a charge of somebody else
+            log.warning("no such payment", order_id=order_id, attempt=attempt)
+            await run.finish()
+            return
+        match payment.state:
+            case PaymentState.CREATED if found.order.live_payment == attempt:
+                await self._send(run, payment)
+            case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
+                await self._continue(run, payment)
+            case PaymentState.REQUIRES_ACTION:
+                await self._authorised(run, payment, await self._present_result(payment))
+            case PaymentState.CAPTURING:
+                await self._capture(run, payment)
+            case PaymentState.VOIDING:
+                await self._void(run, payment)
+            case PaymentState.AUTHORISED | PaymentState.PARTIALLY_CAPTURED | PaymentState.CAPTURED:
+                await self._reconcile(run, order_id, attempt)
+            case _:
+                await run.finish()
+
+    async def _reconcile(self, run: JobRun, order_id: int, attempt: int) -> None:
+        """Find out whether money moved at the provider without the shop. The order must not change between the read of
+        the order and the provider's answer. Otherwise a change by the shop would look like one by somebody else."""
+        for _ in range(_POLLS_MAX):
+            found = await self._orders.read(order_id)
+            assert found is not None  # orders are never deleted
+            payment = found.payments[attempt]
+            if payment.state not in (PaymentState.AUTHORISED, *TAKEN):
+                break
+            try:
+                charge = await self._present_charge(payment)
+            except Again:
+                if not run.job.once or run.job.arguments.get("is_regular"):
+                    raise
+                # The provider sends a webhook only once, so ask until there is an answer. (The reconciliation needs no
+                # retry: it comes again anyway.)
+                again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
+                await run.finish(success=[jobs.put(PAYMENT_JOB, run.job.subject, due_ms=again_ms)])
+                return
+            draft = Draft(found, now_ms())
+            if charge is not None:
+                reconciliation_rules.reconcile(draft, attempt, charge)
+            if await run.finish([draft.unchanged], draft.operations()):
+                return
+        raise Again(PAYMENT_MOVED, 0.0)
+
+    async def _send(self, run: JobRun, payment: Payment) -> None:
+        """Send a new payment. First record that it is being sent, and then send it."""
+
+        def mark(draft: Draft) -> None:
+            _check_state(draft, payment)
+            payment_rules.sent(draft, payment.attempt)
+
+        await self._orders.apply(payment.order_id, mark)
+        found = await self._orders.read(payment.order_id)
+        assert found is not None  # orders are never deleted
+        payment = found.payments[payment.attempt]
+        if payment.state is not PaymentState.AUTHORISING:
+            raise Again(PAYMENT_MOVED, 0.0)
+        await self._authorise(run, payment)
+
+    async def _continue(self, run: JobRun, payment: Payment) -> None:
+        """Continue a payment that may have been sent. Ask the provider for the result. If it has none, send it
+        again."""
+        result = await self._find(payment, payment.request_key)
+        if result is None:
+            await self._authorise(run, payment)
+        else:
+            await self._authorised(run, payment, result)
+
+    async def _authorise(self, run: JobRun, payment: Payment) -> None:
+        request = Authorise(
+            key=payment.request_key,
+            amount=payment.amount,
+            currency=payment.currency,
+            token=payment.token,
+            reference=f"Order {order_number(payment.order_id)}",
+            return_url=payment.return_url,
+        )
+        await self._authorised(run, payment, await self._ask(payment, self._provider.authorise, request))
+
+    async def _authorised(self, run: JobRun, payment: Payment, result: Result | ProviderRefused) -> None:
+        """Record the result of an authorisation."""
+        order_id, attempt = payment.order_id, payment.attempt
+
+        def decide(draft: Draft) -> None:
+            _check_state(draft, payment)
+            match result:
+                case Succeeded():
+                    payment_rules.authorised(draft, attempt, result.charge)
+                case Declined():
+                    payment_rules.declined(draft, attempt, result.code, result.detail)
+                case RequiresAction():
+                    if payment.state is not PaymentState.REQUIRES_ACTION:
+                        payment_rules.action_required(draft, attempt, result.charge_id, result.url)
+                    else:
+                        payment_rules.wait_for_customer(draft, attempt, run.job.due_ms)
+                case Pending() if draft.payments[attempt].is_unwanted:
+                    payment_rules.give_up_pending(draft, attempt, result.charge_id)
+                case Pending():
+                    raise Again(PROVIDER_PENDING)
+                case ProviderRefused():
+                    payment_rules.declined(draft, attempt, PROVIDER_REFUSED, "The provider refused the request")
+
+        await self._orders.finish(run, order_id, decide)
+
+    async def _capture(self, run: JobRun, payment: Payment) -> None:
+        request = Capture(
+            key=payment.request_key, amount=payment.capture_amount, currency=payment.currency, charge=payment.charge
+        )
+        result = await self._ask(payment, self._provider.capture, request)
+        now = await self._present_charge(payment) if isinstance(result, ProviderRefused) else None
+
+        def decide(draft: Draft) -> None:
+            _check_state(draft, payment)
+            match result:
+                case Succeeded():
+                    payment_rules.captured(draft, payment.attempt, result.charge)
+                case ProviderRefused() | Declined():
+                    payment_rules.capture_refused(draft, payment.attempt, now)
+                case _:
+                    raise Again(PROVIDER_PENDING)
+
+        await self._orders.finish(run, payment.order_id, decide)
+
+    async def _void(self, run: JobRun, payment: Payment) -> None:
+        taken: Charge | None = None
+        result = await self._ask(payment, self._provider.void, Void(key=payment.request_key, charge=payment.charge))
+        if isinstance(result, ProviderRefused):
+            # Perhaps there is nothing to void: the customer refused the payment, or somebody captured it.
+            found = await self._present_result(payment)
+            if isinstance(found, Succeeded) and found.charge.captured:
+                taken = found.charge
+            elif not (isinstance(found, Declined) or (isinstance(found, Succeeded) and found.charge.is_voided)):
+                await self._orders.apply(payment.order_id, partial(_store_new_key, payment))
+                if isinstance(found, Pending):
+                    raise Again(PROVIDER_PENDING)
+                raise Park(VOID_REFUSED, f"{result.detail} [{result.code}]")
+        elif isinstance(result, Pending | RequiresAction):
+            raise Again(PROVIDER_PENDING)
+
+        def decide(draft: Draft) -> None:
+            _check_state(draft, payment)
+            if taken is not None:
+                payment_rules.captured(draft, payment.attempt, taken)
+            else:
+                payment_rules.voided(draft, payment.attempt)
+
+        await self._orders.finish(run, payment.order_id, decide)
+
+    async def _present_result(self, payment: Payment) -> Result:
+        """Return the present state of the payment at the provider, including changes by others. Raises `Again` if there
+        is none now."""
+        found = await self._find(payment, request_key(payment.order_id, payment.attempt, Operation.AUTHORISE))
+        if found is None:
+            raise Again(PROVIDER_UNKNOWN)
+        return found
+
+    async def _present_charge(self, payment: Payment) -> Charge | None:
+        """Return the charge of a payment that was authorised, or None if the provider's answer does not tell."""
+        found = await self._present_result(payment)
+        if isinstance(found, Succeeded):
+            return found.charge
+        if isinstance(found, Declined) and not payment.captured:  # some providers answer this after a lapse
+            return Charge(payment.charge, payment.currency, payment.authorised, 0, 0, is_voided=True)
+        return None
+
+    # --- refunds ------------------------------------------------------------------------------------------------------
+
+    async def do_refund(self, run: JobRun) -> None:
+        """Send a pending refund, and record the result."""
+        order_id, number = _subject(run)
+        found = await self._orders.read(order_id)
+        asked = found.refunds.get(number) if found is not None else None
+        if found is None or asked is None or asked.state is not RefundState.PENDING:
+            await run.finish()
+            return
+        payment = found.payments[asked.attempt]
+        request = Refund(key=asked.request_key, amount=asked.amount, currency=asked.currency, charge=payment.charge)
+        result = await self._ask(payment, self._provider.refund, request)
+        if isinstance(result, Pending):  # a repeated request gets its first answer, so ask for the present one
+            result = await self._find(payment, asked.request_key) or result
+
+        def decide(draft: Draft) -> None:
+            match result:
+                case Succeeded():
+                    payment_rules.refund_succeeded(draft, number, result.refund)
+                case Declined():
+                    payment_rules.refund_failed(draft, number, result.code)
+                case ProviderRefused():
+                    payment_rules.refund_failed(draft, number, PROVIDER_REFUSED)
+                case _:
+                    raise Again(PROVIDER_PENDING)
+
+        await self._orders.finish(run, order_id, decide)
+
+    # --- requests to the provider -------------------------------------------------------------------------------------
+
+    async def _ask(
+        self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
+    ) -> Result | ProviderRefused:
+        """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
+        provider gives no usable answer, or if the same request may succeed later."""
+        try:
+            return await send(request, traceparent=traceparent() or None)
+        except ProviderUnknown as error:
+            raise await self._unknown(payment) from error
+        except ProviderRefused as refused:
+            log.warning(
+                "provider refused a request", order_id=payment.order_id, code=refused.code, detail=refused.detail
+            )
+            if refused.is_retryable:
+                raise Again(PROVIDER_BUSY) from refused
+            return refused
+
+    async def _find(self, payment: Payment, key: str) -> Result | None:
+        """Return the present result of the request with this key, or None if the provider has none. Raises `Again`."""
+        try:
+            return await self._provider.find(key, traceparent=traceparent() or None)
+        except ProviderUnknown as error:
+            raise await self._unknown(payment) from error
+
+    async def _unknown(self, payment: Payment) -> Again:
+        """Record that an authorisation may have happened. Return the exception for the job."""
+        if payment.state is PaymentState.AUTHORISING:
+            await self._orders.apply(payment.order_id, lambda draft: payment_rules.lost(draft, payment.attempt))
+        return Again(PROVIDER_UNKNOWN)
+
+
+def _check_state(draft: Draft, payment: Payment) -> None:
+    """Raises `Again` if the payment's state has changed since the provider was called."""
+    if draft.payments[payment.attempt].state is not payment.state:
+        raise Again(PAYMENT_MOVED, 0.0)
+
+
+def _store_new_key(payment: Payment, draft: Draft) -> None:
+    """Record that the provider refused to void the payment: the next request needs a new key."""
+    _check_state(draft, payment)
+    payment_rules.void_refused(draft, payment.attempt)
+
+
+def _subject(run: JobRun) -> tuple[int, int]:
+    order_id, _, number = run.job.subject.partition("-")
+    return int(order_id), int(number)

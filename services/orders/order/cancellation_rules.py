@@ -1,0 +1,72 @@
+"""The rules of cancellation and expiry. `draft.py` explains what a rule is."""
+
+from __future__ import annotations
+
+import msgspec
+
+from services.contracts.orders import LineItem
+from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
+from services.orders.fulfilment.fulfilment_rules import checked
+from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
+from services.orders.order.records import StockHeld
+from services.orders.payments import payment_rules
+from services.shared.problems import Problem
+
+
+def cancel(draft: Draft, reason: str) -> None:
+    """Cancel the whole order. Raises `Problem` `order_state`, also if part of the order is shipped."""
+    if any(line.shipped for line in draft.order.lines):
+        raise Problem("order_state", "Part of the order is shipped: cancel the other lines, or return the goods")
+    draft.advance(OrderEvent.CANCEL, reason=reason)
+    draft.set(cancel_reason=reason)
+    for payment in (draft.waiting_payment, draft.live_payment):
+        if payment is not None:
+            payment_rules.withdraw(draft, payment)
+    settle(draft)
+
+
+def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str) -> None:
+    """Cancel unshipped pieces of a confirmed order, because they cannot be delivered. Their price is refunded. If the
+    order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be shipped
+    nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
+    if draft.order.state is not OrderState.CONFIRMED:
+        raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
+    overpaid_before = payment_rules.overpaid(draft)
+    for line, quantity in checked(draft, items, lambda line: line.open, "are still to be shipped"):
+        unheld = min(quantity, line.unheld)  # first the pieces without stock: there may be none to replace them
+        draft.give_back_stock(line.sku, quantity - unheld)
+        draft.set_line(msgspec.structs.replace(line, cancelled=line.cancelled + quantity, unheld=line.unheld - unheld))
+    if all(line.cancelled == line.quantity for line in draft.order.lines):
+        raise Problem("order_state", "These are all lines: cancel the order instead")
+    draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
+    excess = payment_rules.refund_due(draft, overpaid_before)
+    if excess > 0:
+        skus = {item.sku for item in items}
+        is_complete = not any(line.open for line in draft.order.lines if line.sku in skus)
+        refund = payment_rules.give_back if is_complete else payment_rules.refund
+        refund(draft, excess, payment_rules.REASON_CANCELLED)
+    payment_rules.release(draft)
+    settle(draft)
+
+
+def expire(draft: Draft) -> None:
+    """Let the order expire if the time to pay is over.
+
+    While a payment is in progress, the order cannot expire. `settle` makes the expiry due again after that payment. If
+    the payment waits for the customer, ask the provider about it now. A customer who has confirmed it in time has paid
+    the order. Otherwise the payment's job voids it."""
+    order = draft.order
+    if order.state is not OrderState.PENDING_PAYMENT:
+        return
+    if draft.now_ms < order.expires_ms:
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+        return
+    for payment in (draft.waiting_payment, draft.live_payment):
+        if payment is not None and payment.state is PaymentState.CREATED:
+            payment_rules.withdraw(draft, payment)
+    payment = draft.live_payment
+    if payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
+        draft.schedule(PAYMENT_JOB, payment_subject(order.id, payment.attempt), once=True)
+    if draft.live_payment is None or draft.live_payment.state in TAKEN:
+        draft.hold_stock_as(StockHeld.NONE)
+        draft.advance(OrderEvent.EXPIRE)

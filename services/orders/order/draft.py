@@ -1,0 +1,368 @@
+"""The draft of a change of an order.
+
+1. An order and its parts are read at one revision (`FullOrder`).
+2. A `Draft` is made from them. Rules change the draft: `payment_rules.py`, `fulfilment_rules.py`,
+   `cancellation_rules.py`, `reconciliation_rules.py`.
+3. One transaction writes the draft's `operations`, and compares `unchanged`. So the change takes effect only if nobody
+   has changed the order since it was read.
+
+Rules are pure functions: they use no store and no provider, and their only clock is `now_ms`. A rule refuses by raising
+`Problem`. Then the draft is thrown away.
+
+Every draft does this:
+- It writes the order's record, even if only a part has changed. So changes of one order follow each other.
+- It changes stock by `Add`, so orders of the same product do not make each other fail. No stock falls below 0.
+- It writes an event for each new state.
+- It keeps the indexes right: by state, of orders that need attention, and of open returns.
+- It deletes the delivery address if the user's account is erased and the order is no longer under way.
+
+`creation` returns the writes of a new order. So all writes of orders are in this module.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+import kvstore
+from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentState
+from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
+from services.orders.order.records import (
+    EventRecord,
+    Order,
+    OrderLine,
+    P,
+    Payment,
+    Refund,
+    Return,
+    ReturnWait,
+    Shipment,
+    StockHeld,
+    address_key,
+    attention_key,
+    decode_order,
+    decode_payment,
+    decode_refund,
+    decode_return,
+    decode_shipment,
+    event_key,
+    open_return_key,
+    order_key,
+    order_state_key,
+    part_key,
+    part_prefix,
+    user_order_key,
+)
+from services.shared.problems import Problem
+from services.shared.store.records import encode
+from services.shared.work import jobs
+
+_HELD_KEYS: Final = {StockHeld.RESERVED: reserved_key, StockHeld.ALLOCATED: allocated_key}
+
+PAYMENT_JOB: Final = "payment"
+REFUND_JOB: Final = "refund"
+EXPIRY_JOB: Final = "expire"
+
+# There are fewer than half as many codes (docs/services.md lists them), so none is ever dropped. The limit is for a
+# mistake: if a code were made from data, the record would grow with each failure.
+ATTENTION_CODES_MAX: Final = 60
+
+
+class FullOrder(Struct, frozen=True):
+    """An order with its parts, all read at one revision. Parts are by their numbers."""
+
+    order: Order
+    revision: int
+    payments: dict[int, Payment]
+    refunds: dict[int, Refund]
+    shipments: dict[int, Shipment]
+    returns: dict[int, Return]
+    has_address: bool
+
+
+def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
+    """Return the parts of one kind by their numbers: for `Payment` these are `order.payments`."""
+    found: dict[int, P] = getattr(order, f"{kind.machine.noun}s")
+    return found
+
+
+def order_ranges(order_id: int) -> list[kvstore.Range]:
+    """Return the ranges to read for an order: its record, its parts of each kind, and its address. `full_order` makes a
+    `FullOrder` from the results. An order has a limited number of parts."""
+    prefixes = (part_prefix(kind, order_id) for kind in ("payment", "refund", "shipment", "return"))
+    return [
+        kvstore.Range(order_key(order_id)),
+        *(kvstore.Range(one, kvstore.prefix_end(one)) for one in prefixes),
+        kvstore.Range(address_key(order_id), keys_only=True),
+    ]
+
+
+def full_order(results: Sequence[tuple[kvstore.Record, ...]]) -> FullOrder | None:
+    """Return the order that the ranges of `order_ranges` found, or None if there is no such order."""
+    found, payments, refunds, shipments, returns, addresses = results
+    if not found:
+        return None
+    return FullOrder(
+        decode_order(found[0].value),
+        found[0].mod_revision,
+        {part.attempt: part for part in (decode_payment(record.value) for record in payments)},
+        {part.number: part for part in (decode_refund(record.value) for record in refunds)},
+        {part.number: part for part in (decode_shipment(record.value) for record in shipments)},
+        {part.number: part for part in (decode_return(record.value) for record in returns)},
+        bool(addresses),
+    )
+
+
+class Draft:
+    """A change of an order that is not written yet."""
+
+    def __init__(self, before: FullOrder, now_ms: int, actor: int = 0) -> None:
+        """`actor` is the user who gave the command, or 0 for a worker."""
+        self._before = before
+        self.now_ms = now_ms
+        self._actor = actor
+        self.order = before.order
+        self.payments = dict(before.payments)
+        self.refunds = dict(before.refunds)
+        self.shipments = dict(before.shipments)
+        self.returns = dict(before.returns)
+        self.has_address = before.has_address
+        self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
+        self._stock: Counter[bytes] = Counter()
+
+    # --- for rules ----------------------------------------------------------------------------------------------------
+
+    @property
+    def live_payment(self) -> Payment | None:
+        """The payment on which the provider may be working, or for which it holds or has taken money."""
+        return self.payments[self.order.live_payment] if self.order.live_payment else None
+
+    @property
+    def waiting_payment(self) -> Payment | None:
+        """The payment that is sent after the live one has ended: the customer tries another card."""
+        created = (one for one in self.payments.values() if one.state is PaymentState.CREATED)
+        return next((one for one in created if one.attempt != self.order.live_payment), None)
+
+    def set(self, **changes: Any) -> None:
+        """Change fields of the order."""
+        self.order = msgspec.structs.replace(self.order, **changes)
+
+    def advance(self, event: OrderEvent, **data: Any) -> None:
+        """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
+        state = ORDER.next(self.order.state, event)
+        if self.order.state is OrderState.PENDING_PAYMENT:
+            job = jobs.cancel(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
+            self._writes[job.start] = job
+        self.set(state=state)
+        self.add_event(f"order.{state}", **data)
+
+    def find(self, kind: type[P], number: int) -> P:
+        """Return a payment, refund, shipment or return. Raises `Problem` `not_found`."""
+        found = parts_of(self, kind).get(number)
+        if found is None:
+            raise Problem("not_found", f"The order has no such {kind.machine.noun}")
+        return found
+
+    def move(self, part: P, event: StrEnum, **changes: Any) -> P:
+        """Move a part to its next state, and change fields of it. Raises `Problem` `order_state`."""
+        return self.put(part, state=part.machine.next(part.state, event), **changes)
+
+    def put(self, part: P, **changes: Any) -> P:
+        """Add a part, or change fields of it. A new state is told as an event."""
+        parts, noun = parts_of(self, type(part)), part.machine.noun
+        before = parts.get(part.number)
+        parts[part.number] = part = msgspec.structs.replace(part, updated_ms=self.now_ms, **changes)
+        key = part_key(noun, self.order.id, part.number)
+        self._writes[key] = kvstore.Put(key, encode(part))
+        if before is None or before.state is not part.state:
+            self.add_event(f"{noun}.{part.state}", **{"attempt" if noun == "payment" else "number": part.number})
+        if isinstance(part, Payment):
+            self._follow(part)
+        elif isinstance(part, Return):
+            self.set(return_status=self.returns[max(self.returns)].state)
+            self._index_returns()
+        return part
+
+    def _index_returns(self) -> None:
+        """Write or delete each entry of the order in the index of open returns."""
+        waits = {one.waits_for for one in self.returns.values()}
+        for wait in ReturnWait:
+            key = open_return_key(wait, self.order.id)
+            self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
+
+    def _follow(self, payment: Payment) -> None:
+        """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and becomes
+        due."""
+        live = self.order.live_payment
+        if payment.state in LIVE and live != payment.attempt:
+            assert not live or payment.state is PaymentState.CREATED, "an order has at most one live payment"
+            self.set(live_payment=live or payment.attempt)
+        elif payment.state not in LIVE and live == payment.attempt:
+            following = self.waiting_payment
+            self.set(live_payment=following.attempt if following is not None else 0)
+            if following is not None:
+                self.schedule(PAYMENT_JOB, payment_subject(self.order.id, following.attempt))
+
+    def add_event(self, type_: str, **data: Any) -> None:
+        """Add an event, with the order's next number."""
+        seq = self.order.events + 1
+        self.set(events=seq)
+        key = event_key(self.order.id, seq)
+        event = EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor)
+        self._writes[key] = kvstore.Put(key, encode(event))
+
+    def want_attention(self, code: str) -> None:
+        """Ask staff to look at the order, for the reason `code`. Customers see the event without the code. If the code
+        is open already, nothing changes. Past the limit, the oldest code is dropped."""
+        assert len(code.split()) == 1, code
+        open_codes = self.order.attention_codes
+        if code not in open_codes:
+            self.set(needs_attention=" ".join([*open_codes, code][-ATTENTION_CODES_MAX:]))
+            self.add_event("order.needs_attention")
+
+    def mark_attended(self, *codes: str) -> None:
+        """Remove the codes that staff have dealt with, or all codes if none is given."""
+        left = [code for code in self.order.attention_codes if codes and code not in codes]
+        if len(left) < len(self.order.attention_codes):
+            self.set(needs_attention=" ".join(left))
+            self.add_event("order.attended")
+
+    def change_address(self, ship_to: bytes) -> None:
+        """Set the delivery address. `ship_to` is a `ShipTo` as it is stored."""
+        key = address_key(self.order.id)
+        self._writes[key] = kvstore.Put(key, ship_to)
+        self.has_address = True
+        self.add_event("order.address_changed")
+
+    def forget_address(self) -> None:
+        """Delete the delivery address."""
+        if self.has_address:
+            key = address_key(self.order.id)
+            self._writes[key] = kvstore.Delete(key)
+            self.has_address = False
+
+    def set_line(self, line: OrderLine) -> None:
+        """Replace the line of the same SKU."""
+        assert 0 <= line.returning + line.returned <= line.delivered <= line.shipped, line
+        assert 0 <= line.cancelled <= line.quantity - line.shipped, line
+        assert 0 <= line.unheld <= line.open, line
+        self.set(lines=tuple(line if other.sku == line.sku else other for other in self.order.lines))
+
+    def line(self, sku: str) -> OrderLine | None:
+        """Return the line of a product, or None. `sku` may have other capitals."""
+        return next((line for line in self.order.lines if line.sku.lower() == sku.lower()), None)
+
+    def take_from_stock(self, sku: str, quantity: int) -> None:
+        """Take pieces out of the order's reserved or allocated stock: they are shipped."""
+        self._stock[self._held_key(sku)] -= quantity
+
+    def give_back_stock(self, sku: str, quantity: int) -> None:
+        """Move pieces from the order's reserved or allocated stock back to the stock on hand."""
+        self.take_from_stock(sku, quantity)
+        self.restock(sku, quantity)
+
+    def restock(self, sku: str, quantity: int) -> None:
+        """Add pieces that came back to the stock on hand."""
+        self._stock[on_hand_key(sku)] += quantity
+
+    def hold_again(self, sku: str, quantity: int) -> None:
+        """Add pieces that came back to the order's reserved or allocated stock."""
+        self._stock[self._held_key(sku)] += quantity
+
+    def replace_from_hand(self, sku: str, quantity: int) -> None:
+        """Take pieces from the stock on hand, to replace lost ones. The store refuses if there are too few."""
+        self._stock[on_hand_key(sku)] -= quantity
+
+    def hold_stock_as(self, held: StockHeld) -> None:
+        """Move the stock of the unshipped pieces to another number. With `NONE` it is on hand again."""
+        for line in self.order.lines:
+            if held is StockHeld.NONE:
+                self.give_back_stock(line.sku, line.held)
+            else:
+                self._stock[self._held_key(line.sku)] -= line.held
+                self._stock[_HELD_KEYS[held](line.sku)] += line.held
+        self.set(stock=held)
+
+    def _held_key(self, sku: str) -> bytes:
+        return _HELD_KEYS[self.order.stock](sku)
+
+    def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
+        """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
+        job = jobs.put(kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
+        self._writes[job.key] = job
+
+    # --- for the store ------------------------------------------------------------------------------------------------
+
+    @property
+    def unchanged(self) -> kvstore.Compare:
+        """A comparison that holds while nobody has changed the order since it was read."""
+        return kvstore.unchanged(order_key(self.order.id), self._before.revision)
+
+    def operations(self) -> list[kvstore.Operation]:
+        """Return the writes of the change. The list is empty if nothing has changed."""
+        if self.order is self._before.order and not self._writes:
+            return []
+        if self.order.forget_by_ms and not self.order.is_under_way:
+            self.forget_address()
+        order, before = msgspec.structs.replace(self.order, updated_ms=self.now_ms), self._before.order
+        writes: list[kvstore.Operation] = [
+            kvstore.Add(key, delta, min=0) for key, delta in sorted(self._stock.items()) if delta
+        ]
+        writes.append(kvstore.Put(order_key(order.id), encode(order)))
+        if order.state is not before.state:
+            writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
+            writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
+        if order.needs_attention != before.needs_attention:
+            key = attention_key(order.id)
+            needed = order.needs_attention.encode()
+            writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
+        return [*writes, *self._writes.values()]
+
+
+def creation(order: Order, ship_to: bytes) -> list[kvstore.Operation]:
+    """Return the writes of a new order: its record, its index entries, its address, and the job for its expiry.
+    `ship_to` is a `ShipTo` as it is stored, or empty. The caller adds the stock, and a comparison that the order's id
+    is free.
+
+    A `Draft` could write the same, but that would make placing an order a fifth slower."""
+    writes: list[kvstore.Operation] = [
+        kvstore.Put(order_key(order.id), encode(order)),
+        kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
+        kvstore.Put(order_state_key(order.state, order.id), b""),
+    ]
+    if order.state is OrderState.PENDING_PAYMENT:
+        writes.append(jobs.put(EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
+    if ship_to:
+        writes.append(kvstore.Put(address_key(order.id), ship_to))
+    return writes
+
+
+def payment_subject(order_id: int, attempt: int) -> str:
+    """Return the subject of the job of a payment, or of a refund with this number."""
+    return f"{order_id}-{attempt}"
+
+
+def settle(draft: Draft) -> None:
+    """Make the changes that follow from others: expiry becomes due again, a cancelling order is cancelled, a confirmed
+    one completed. Rules that change money or goods end with this."""
+    order, payment = draft.order, draft.live_payment
+    taken = payment is not None and payment.state in TAKEN
+    if order.state is OrderState.PENDING_PAYMENT and (payment is None or taken):
+        # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an
+        # order still waits for payment though money was taken, the amount was too small. It is refunded.)
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+    if order.refunds_pending:
+        return
+    if order.state is OrderState.CANCELLING:
+        if (payment is None or taken) and order.captured == order.refunded:
+            draft.hold_stock_as(StockHeld.NONE)
+            draft.advance(OrderEvent.SETTLE)
+    elif order.state is OrderState.CONFIRMED:
+        arrived = all(line.delivered + line.cancelled == line.quantity for line in order.lines)
+        if arrived and order.captured >= order.owed:
+            draft.advance(OrderEvent.COMPLETE)

@@ -1,0 +1,175 @@
+"""Reads orders with their parts, and changes them.
+
+A change reads the order, decides, and writes in one transaction. If somebody else has changed the order in between, it
+starts again.
+
+- `change` is for commands of people. The transaction also writes the command's idempotency record and, for commands of
+  staff, an entry in the audit log.
+- `finish` is for durable jobs. The transaction also deletes the job and its claim.
+- `apply` is for other changes.
+
+An order is read in one transaction. If it is larger than one result of the store (1 MiB), it is read in pages at one
+revision. So even the largest order can be read and changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Concatenate, Final, ParamSpec
+
+import kvstore
+from services.orders.catalogue.records import on_hand_key
+from services.orders.order.bodies import order_body, part_body
+from services.orders.order.draft import Draft, FullOrder, full_order, order_ranges, parts_of
+from services.orders.order.records import DECODERS, Order, Part, decode_order, order_key, part_key
+from services.shared.problems import Problem
+from services.shared.store.audit_log import NO_CHANGE, Change, difference
+from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.ids import now_ms
+from services.shared.store.records import encode, read_keys
+from services.shared.web.tokens import Caller
+from services.shared.work.jobs import Again, JobRun
+
+# An attempt fails only if somebody else changed the same order in between: its customer, staff, or a worker.
+ATTEMPTS_MAX: Final = 8
+_PAUSE_S: Final = 0.1
+# The fields of orders and their parts whose changes are in the audit log. The texts in them are codes and states.
+_RECORDED: Final = ("state", "stock", "owed", "authorised", "captured", "refunded", "return_status", "needs_attention")
+_RECORDED_OF_PARTS: Final = ("state", "amount", "authorised", "captured", "refunded", "is_goodwill")
+
+Arguments = ParamSpec("Arguments")
+Write = Callable[[list[kvstore.Compare], list[kvstore.Operation]], Awaitable[bool]]
+
+
+class OrderStore:
+    """Reads and changes orders. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+
+    async def read(self, order_id: int) -> FullOrder | None:
+        """Return the order with its parts, all at one revision, or None if there is no such order."""
+        order, *parts = order_ranges(order_id)
+        try:
+            result = await self._store.txn(success=[order, *parts])
+            return full_order([one.records for one in result.ranges])
+        except kvstore.Refused as refused:
+            if refused.code != "result_too_large":
+                raise
+        result = await self._store.txn(success=[order])
+        found = [result.ranges[0].records]
+        for one in parts:
+            pages = self._store.scan(one.start, one.end, revision=result.revision)
+            found.append(tuple([record async for record in pages]))
+        return full_order(found)
+
+    async def read_for(self, caller: Caller, order_id: int) -> FullOrder:
+        """Return the order if the caller is its owner or staff. Otherwise raises `Problem` `not_found`, as for an order
+        that does not exist."""
+        found = await self.read(order_id)
+        if found is None or not may_see(caller, found.order.user_id):
+            raise no_order()
+        return found
+
+    async def read_part_for(self, caller: Caller, order_id: int, kind: type[Part], number: int) -> tuple[bytes, int]:
+        """Return the body of one payment, refund, shipment or return of an order that the caller may read, and its
+        revision. Raises `Problem` `not_found`."""
+        keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
+        order, part = await read_keys(self._store, keys)
+        if order is None or not may_see(caller, decode_order(order.value).user_id):
+            raise no_order()
+        if part is None:
+            raise Problem("not_found", f"The order has no such {kind.machine.noun}")
+        return encode(part_body(DECODERS[kind](part.value))), part.mod_revision
+
+    async def change(
+        self,
+        command: IdempotentRequest,
+        caller: Caller,
+        order_id: int,
+        decide: Callable[Concatenate[Draft, Arguments], Part | Answer | None],
+        *arguments: Arguments.args,
+        **options: Arguments.kwargs,
+    ) -> Answer:
+        """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
+        draft, or refuses with `Problem`. If it returns a part of the order, that is the answer, otherwise the order.
+        Raises `Problem`, also `not_found` as `read_for` does."""
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            found = await self.read_for(caller, order_id)
+            draft = Draft(found, now_ms(), caller.user_id)
+            changed = decide(draft, *arguments, **options)
+            answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)
+            operations = draft.operations()
+
+            def refused(refusal: kvstore.Refused) -> Problem:
+                return _short_of(refusal, operations, draft.order)
+
+            change = NO_CHANGE if command.staff is None else _change_of(found, draft)
+            return Attempt(answer, [draft.unchanged], operations, refused=refused, change=change)
+
+        return await command.run(self._store, prepare)
+
+    async def apply(self, order_id: int, decide: Callable[[Draft], object], write: Write | None = None) -> bool:
+        """Change an order without a command. `decide` changes the draft. `write` carries out the transaction, and may
+        add to it. Return False if there is no such order. Raises `Again` if others kept changing it."""
+        for _ in range(ATTEMPTS_MAX):
+            found = await self.read(order_id)
+            if found is None:
+                return False
+            draft = Draft(found, now_ms())
+            decide(draft)
+            if await (write or self._write)([draft.unchanged], draft.operations()):
+                return True
+        raise Again("contended", _PAUSE_S)
+
+    async def finish(self, run: JobRun, order_id: int, decide: Callable[[Draft], object]) -> None:
+        """Change an order and end a job, in one transaction. `decide` changes the draft. Raises `Again` and
+        `ClaimLost`."""
+        if not await self.apply(order_id, decide, run.finish):
+            await run.finish()
+
+    async def _write(self, compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:
+        return (await self._store.txn(compare, success)).succeeded
+
+
+def _answer(before: FullOrder, order: Order, part: Part | None) -> Answer:
+    """Return the answer to a change of `part`, or of the order itself. A new part is answered with its path."""
+    if part is None:
+        return Answer(200, order_body(order))
+    if part.number in parts_of(before, type(part)):
+        return Answer(200, encode(part_body(part)))
+    return Answer(201, encode(part_body(part)), f"/v1/orders/{order.id}/{part.machine.noun}s/{part.number}")
+
+
+def _change_of(found: FullOrder, draft: Draft) -> Change:
+    """Return the change of an order for the audit log."""
+    before, after = difference(found.order, draft.order, _RECORDED)
+    for kind in DECODERS:
+        known = parts_of(found, kind)
+        for number, part in parts_of(draft, kind).items():
+            if part is not known.get(number):
+                name = f"{kind.machine.noun} {number}"
+                before[name], after[name] = difference(known.get(number), part, _RECORDED_OF_PARTS)
+    return Change((found.order.user_id,), before=before, after=after)
+
+
+def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], order: Order) -> Problem:
+    """Return the problem to answer with if the store refused because a product is not on hand. Raises `refusal` if it
+    refused for another reason."""
+    if refusal.code == "out_of_range":
+        refused = operations[refusal.operation[0]]
+        for line in order.lines:
+            if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):
+                detail = f"There are fewer than {-refused.delta} pieces of {line.sku} on hand: restock, or cancel them"
+                return Problem("insufficient_stock", detail)
+    raise refusal
+
+
+def may_see(caller: Caller, user_id: int) -> bool:
+    """Return whether the caller may read an order of this user."""
+    return user_id == caller.user_id or caller.is_staff
+
+
+def no_order() -> Problem:
+    return Problem("not_found", "There is no such order, or you may not read it", is_kept=False)

@@ -1,0 +1,435 @@
+"""The store's records of orders, and their keys. A record is JSON, with its format version in `v`.
+
+| key | holds |
+|---|---|
+| `order/{id}` | `Order` |
+| `user-orders/{user}/{inverted time}/{order}` | nothing: the index of a user's orders, newest first |
+| `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
+| `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
+| `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
+| `order-address/{order}` | `ShipTo` |
+| `order-note/{order}/{n}` | `Note` |
+| `order-event/{order}/{seq}` | `EventRecord`, from the second event on: see `first_event` |
+| `payment/{order}/{attempt}` | `Payment` |
+| `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
+| `inbox/{provider}/{event}` | `InboxMark`, under a lease |
+| `job/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
+
+The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
+digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,
+begins the part's key.
+
+Some records leave out the fields that have their default value. So a default must never change.
+
+Money is an integer of minor units (cents), with a currency. There are no floats. `services/orders/catalogue/records.py`
+has the records of products and stock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Any, ClassVar, Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.orders import CaptureMode, LineItem, RefundOrigin, without
+from services.contracts.states import (
+    PAYMENT,
+    REFUND,
+    RETURN,
+    SHIPMENT,
+    OrderState,
+    PaymentState,
+    RefundState,
+    ReturnState,
+    ShipmentState,
+    StateMachine,
+)
+from services.shared.store.ids import ID_MAX
+from services.shared.store.sealing import Personal
+
+LINES_MAX: Final = 100  # a line needs four operations, so this is well within the 1,024 of a transaction
+TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
+
+# --- an order and its parts -------------------------------------------------------------------------------------------
+
+
+class StockHeld(StrEnum):
+    """The number in which the stock of an order's unshipped pieces counts: reserved, allocated, or neither."""
+
+    RESERVED = "reserved"
+    ALLOCATED = "allocated"
+    NONE = "none"
+
+
+class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
+    """One product in an order, as it was when the order was placed, and the progress of its pieces.
+
+    - `shipped`: pieces that are on their way or delivered.
+    - `delivered`: pieces that arrived.
+    - `returning`: pieces in an open return. `returned`: pieces that came back.
+    - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost.
+    """
+
+    sku: str
+    name: str
+    quantity: int
+    unit_price: int
+    total: int
+    shipped: int = 0
+    delivered: int = 0
+    cancelled: int = 0
+    returning: int = 0
+    returned: int = 0
+    unheld: int = 0
+
+    @property
+    def open(self) -> int:
+        """The number of pieces that are still to be shipped."""
+        return self.quantity - self.cancelled - self.shipped
+
+    @property
+    def held(self) -> int:
+        """The number of open pieces that have stock. It is reserved or allocated, as the order's `stock` says."""
+        return self.open - self.unheld
+
+
+class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """An order. Every change of an order or of one of its parts also writes this record, and compares its revision. So
+    changes of one order follow each other.
+
+    - `stock`: the number in which the stock of the unshipped pieces counts.
+    - `live_payment`: the attempt of the live payment, or 0.
+    - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
+    - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
+    - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
+      them.
+    - `forget_by_ms`: 0, unless the user's account is erased. Then the address is deleted as soon as the order is no
+      longer under way, and at this moment at the latest (`erasure.py`).
+    """
+
+    id: int
+    number: str
+    user_id: int
+    state: OrderState
+    currency: str
+    lines: tuple[OrderLine, ...]
+    total: int
+    created_ms: int
+    expires_ms: int = 0
+    updated_ms: int = 0
+    stock: StockHeld = StockHeld.RESERVED
+    live_payment: int = 0
+    payments: int = 0
+    refunds: int = 0
+    shipments: int = 0
+    returns: int = 0
+    events: int = 0
+    authorised: int = 0
+    captured: int = 0
+    refunded: int = 0
+    refunds_pending: int = 0
+    return_status: ReturnState | None = None
+    needs_attention: str = ""
+    cancel_reason: str = ""
+    cart_id: int = 0
+    forget_by_ms: int = 0
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether goods may still have to be shipped or to arrive. Once this is false, it stays false."""
+        if self.state is OrderState.CONFIRMED:
+            return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
+        return self.state is OrderState.PENDING_PAYMENT
+
+    @property
+    def first_state(self) -> OrderState:
+        """The state in which the order was placed."""
+        return OrderState.PENDING_PAYMENT if self.total else OrderState.CONFIRMED
+
+    @property
+    def attention_codes(self) -> tuple[str, ...]:
+        """The codes for which staff have to look at the order, the oldest first. Each comes once."""
+        return tuple(self.needs_attention.split())
+
+    @property
+    def owed(self) -> int:
+        """The price of the pieces that were not cancelled, in minor units."""
+        return self.total - sum(line.cancelled * line.unit_price for line in self.lines)
+
+
+class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
+    """The delivery address of an order: a copy of the address that the customer gave. It is encrypted with the shop's
+    key, and not with the customer's: an order that is under way needs its address, also if the account is erased."""
+
+
+class Note(Struct, frozen=True, tag_field="v", tag=1):
+    """A note of staff on an order (`notes.py`). `user_id` is its author. The text is encrypted with the shop's key."""
+
+    order_id: int
+    number: int
+    text: Personal[str]
+    user_id: int
+    created_ms: int
+
+
+class Payment(Struct, frozen=True, tag_field="v", tag=1):
+    """One attempt to pay an order. Amounts are in minor units.
+
+    - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
+    - `charge`: the provider's id of the charge.
+    - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
+    - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded.
+    - `failure`, `detail`: why the payment failed.
+    - `poll_ms`: when the provider is asked again whether the customer has confirmed the payment.
+    - `given_twice`: money that went back to the customer twice. First it was refunded, and then the bank took it back,
+      or somebody refunded it at the provider. It does not count in `refunded`, which is never more than `captured`.
+    """
+
+    machine: ClassVar[StateMachine[Any, Any]] = PAYMENT
+
+    order_id: int
+    attempt: int
+    state: PaymentState
+    amount: int
+    currency: str
+    token: str
+    capture: CaptureMode
+    request_key: str
+    created_ms: int
+    updated_ms: int
+    charge: str = ""
+    action_url: str = ""
+    return_url: str = ""
+    authorised: int = 0
+    captured: int = 0
+    refunded: int = 0
+    captures: int = 0
+    capture_amount: int = 0
+    is_unwanted: bool = False
+    failure: str = ""
+    detail: str = ""
+    poll_ms: int = 0
+    given_twice: int = 0
+
+    @property
+    def number(self) -> int:
+        """The attempt, under the name that the number of any other part has."""
+        return self.attempt
+
+
+class Refund(Struct, frozen=True, tag_field="v", tag=1):
+    """Money that goes back to the customer.
+
+    - `attempt`: the payment that is refunded. `return_number`: the return that the refund is for, or 0.
+    - `note`: how the money was given back by other means, after the refund had failed.
+    - `is_goodwill`: the refund was not for the goods: they came late, for example. The customer keeps it even if the
+      goods are returned.
+    - `request_key`: if `origin` is not the shop, the key was never sent.
+    """
+
+    machine: ClassVar[StateMachine[Any, Any]] = REFUND
+
+    order_id: int
+    number: int
+    attempt: int
+    state: RefundState
+    amount: int
+    currency: str
+    reason: str
+    request_key: str
+    created_ms: int
+    updated_ms: int
+    return_number: int = 0
+    provider_id: str = ""
+    failure: str = ""
+    note: str = ""
+    is_goodwill: bool = False
+    origin: RefundOrigin = RefundOrigin.SHOP
+
+
+class Shipment(Struct, frozen=True, tag_field="v", tag=1):
+    """A parcel. `lines` are the pieces that were sent, and `missing` those that got lost. `reason` says why goods did
+    not arrive. `restocked` are the pieces that came back and can be sold again."""
+
+    machine: ClassVar[StateMachine[Any, Any]] = SHIPMENT
+
+    order_id: int
+    number: int
+    state: ShipmentState
+    lines: tuple[LineItem, ...]
+    carrier: str
+    tracking: str
+    created_ms: int
+    updated_ms: int
+    reason: str = ""
+    restocked: tuple[LineItem, ...] = ()
+    missing: tuple[LineItem, ...] = ()
+
+    @property
+    def goods(self) -> tuple[LineItem, ...]:
+        """The pieces that were sent, without the missing ones."""
+        return without(self.lines, self.missing)
+
+
+class ReturnWait(StrEnum):
+    """The thing that an open return waits for: a decision of staff, or the goods."""
+
+    DECISION = "decision"
+    GOODS = "goods"
+
+
+_RETURN_WAITS: Final = {
+    ReturnState.REQUESTED: ReturnWait.DECISION,
+    ReturnState.APPROVED: ReturnWait.GOODS,
+    ReturnState.PARTIALLY_RECEIVED: ReturnWait.GOODS,
+}
+
+
+class Return(Struct, frozen=True, tag_field="v", tag=1):
+    """Goods that a customer sends back, perhaps in several parcels. `lines` are the pieces that the customer announced.
+    `received` are those that arrived. `restocked` are those that can be sold again; the others were
+    scrapped. `refund_number` is the newest refund for the return: each parcel has at most one."""
+
+    machine: ClassVar[StateMachine[Any, Any]] = RETURN
+
+    order_id: int
+    number: int
+    state: ReturnState
+    lines: tuple[LineItem, ...]
+    reason: str
+    created_ms: int
+    updated_ms: int
+    note: str = ""
+    restocked: tuple[LineItem, ...] = ()
+    refund_number: int = 0
+    received: tuple[LineItem, ...] = ()
+
+    @property
+    def to_come(self) -> tuple[LineItem, ...]:
+        """The announced pieces that have not arrived."""
+        return without(self.lines, self.received)
+
+    @property
+    def waits_for(self) -> ReturnWait | None:
+        """The thing that the return waits for, or None if it has ended."""
+        return _RETURN_WAITS.get(self.state)
+
+
+Part = Payment | Refund | Shipment | Return
+P = TypeVar("P", bound=Part)
+
+
+class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """Something that happened to an order, for its owner and for staff. `type` names the thing and its new state:
+    `order.confirmed`, `payment.failed`. `actor` is the user who gave the command, or 0 for a worker. Only staff see
+    it."""
+
+    order_id: int
+    seq: int
+    type: str
+    at_ms: int
+    data: dict[str, Any] = {}
+    actor: int = 0
+
+
+def first_event(order: Order) -> EventRecord:
+    """Return the event of the order's placement. It has no record, because the order says the same."""
+    return EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)
+
+
+class InboxMark(Struct, frozen=True, tag_field="v", tag=1):
+    """A provider's event that was received. The mark makes a second copy of the event have no effect."""
+
+    kind: str
+    key: str
+    at_ms: int
+
+
+decode_order = msgspec.json.Decoder(Order).decode
+decode_payment = msgspec.json.Decoder(Payment).decode
+decode_refund = msgspec.json.Decoder(Refund).decode
+decode_shipment = msgspec.json.Decoder(Shipment).decode
+decode_return = msgspec.json.Decoder(Return).decode
+decode_event = msgspec.json.Decoder(EventRecord).decode
+DECODERS: Final[dict[type[Part], Callable[[bytes], Part]]] = {
+    Payment: decode_payment, Refund: decode_refund, Shipment: decode_shipment, Return: decode_return,
+}  # fmt: skip
+
+
+def order_key(order_id: int) -> bytes:
+    return b"order/%d" % order_id
+
+
+def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
+    """Return the key of an order in the index of its user's orders. The time is inverted, so the newest comes first."""
+    return b"%b%016d/%d" % (user_orders_of(user_id), ID_MAX - created_ms, order_id)
+
+
+def user_orders_of(user_id: int) -> bytes:
+    return b"user-orders/%d/" % user_id
+
+
+STATE_INDEX: Final = b"order-state/"
+ATTENTION: Final = b"order-attention/"
+OPEN_RETURNS: Final = b"open-return/"
+EVENTS: Final = b"order-event/"
+ADDRESSES: Final = b"order-address/"
+NOTES: Final = b"order-note/"
+
+
+def inverted(number: int) -> bytes:
+    """Return 16 digits that sort in the reverse order of the numbers."""
+    return b"%016d" % (ID_MAX - number)
+
+
+def order_state_key(state: OrderState, order_id: int) -> bytes:
+    return b"%b%b/%b" % (STATE_INDEX, state.encode(), inverted(order_id))
+
+
+def attention_key(order_id: int) -> bytes:
+    return ATTENTION + inverted(order_id)
+
+
+def open_returns_of(wait: ReturnWait) -> bytes:
+    return b"%b%b/" % (OPEN_RETURNS, wait.encode())
+
+
+def open_return_key(wait: ReturnWait, order_id: int) -> bytes:
+    return open_returns_of(wait) + inverted(order_id)
+
+
+def address_key(order_id: int) -> bytes:
+    return b"%b%d" % (ADDRESSES, order_id)
+
+
+def notes_of(order_id: int) -> bytes:
+    return b"%b%d/" % (NOTES, order_id)
+
+
+def note_key(order_id: int, number: int) -> bytes:
+    return b"%b%06d" % (notes_of(order_id), number)
+
+
+def events_of(order_id: int) -> bytes:
+    return b"%b%d/" % (EVENTS, order_id)
+
+
+def event_key(order_id: int, seq: int) -> bytes:
+    return b"%b%06d" % (events_of(order_id), seq)
+
+
+def part_prefix(kind: str, order_id: int) -> bytes:
+    """Return the prefix of an order's parts of one kind: `payment`, `refund`, `shipment` or `return`."""
+    return b"%b/%d/" % (kind.encode(), order_id)
+
+
+def part_key(kind: str, order_id: int, number: int) -> bytes:
+    return b"%b%06d" % (part_prefix(kind, order_id), number)
+
+
+def inbox_key(provider: str, event_id: str) -> bytes:
+    return f"inbox/{provider}/{event_id}".encode()

@@ -1,0 +1,242 @@
+"""Endpoints of payments and refunds, and of the provider's webhooks.
+
+No endpoint calls the provider. It stores a job and answers, and a worker does the job. Clients read the result later,
+or follow the order's events. A webhook, and a customer who comes back from the bank, have the same effect: a worker
+asks the provider about the payment now.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from typing import Annotated, Final
+
+import aiohttp
+from aiohttp import web
+from msgspec import Meta
+
+import kvstore
+from services.contracts.orders import CaptureMode, PaymentBody, RefundBody
+from services.orders.order.bodies import part_body
+from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import InboxMark, Payment, Refund, inbox_key
+from services.orders.payments import payment_rules
+from services.orders.payments.loading import OpenProvider
+from services.orders.payments.provider import AMOUNT_MAX, InvalidWebhook, Operation, Provider
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer
+from services.shared.store.ids import Id, now_ms
+from services.shared.store.leases import SharedLease
+from services.shared.store.records import encode
+from services.shared.web.answers import json_response
+from services.shared.web.bodies import RequestBody, Text
+from services.shared.web.connections import outgoing
+from services.shared.web.endpoints import Access, Call, get, post
+from services.shared.web.etags import tagged_response
+from services.shared.web.in_flight import read_body
+from services.shared.work import jobs
+
+# Providers send a webhook again for up to three days. A month also helps to find out later what was received.
+INBOX_KEPT_S: Final = 30 * 24 * 3600.0
+_INBOX_LEASE_FILLS_S: Final = 24 * 3600.0
+
+Number = Annotated[int, Meta(ge=1, le=999_999)]
+Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
+ReturnUrl = Annotated[
+    str,
+    Meta(
+        max_length=500,
+        pattern=r"\Ahttps?://[!-~]+\Z",
+        description="The page to which the provider sends the customer back.",
+    ),
+]
+
+
+class PaymentInput(RequestBody, frozen=True):
+    """An attempt to pay an order. `token` stands for the customer's card or account. The customer's browser gets it
+    from the payment provider."""
+
+    token: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"\A[!-~]+\Z", examples=["tok_ok"])]
+    capture: CaptureMode = CaptureMode.AUTOMATIC
+    return_url: ReturnUrl | None = None
+
+
+class CaptureInput(RequestBody, frozen=True):
+    """A capture. Without `amount`, the authorised amount is captured, as far as it is still owed."""
+
+    amount: Amount | None = None
+
+
+class RefundInput(RequestBody, frozen=True):
+    """A refund. Without `amount`, all captured money that was not refunded yet goes back.
+
+    A refund counts for the goods that are returned or cancelled first: the later refund for them is smaller by this
+    amount. With `goodwill` it does not count for any goods. It is for something else, for example a parcel that came
+    late."""
+
+    reason: Text
+    amount: Amount | None = None
+    goodwill: bool = False
+
+
+class SettlementInput(RequestBody, frozen=True):
+    """How the money was given back."""
+
+    note: Text
+
+
+class PaymentEndpoints:
+    def __init__(self, orders: OrderStore) -> None:
+        self._orders = orders
+
+    @post(
+        "/v1/orders/{id}/payments",
+        {201: PaymentBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        problems=("forbidden", "order_state", "payment_in_progress", "too_many_payments"),
+    )
+    async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Answer:
+        """Pay an order
+
+        This begins an attempt to pay the whole order. To learn the result, read the payment or follow the order's
+        events.
+
+        The customer may try another card at any time until the order is paid. The earlier attempt is voided, and the
+        new one is sent after that. So the customer is never charged twice. While a card is being charged, the same card
+        is refused (`payment_in_progress`).
+
+        With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later.
+        """
+
+        def pay(draft: Draft) -> Payment:
+            if body.capture is CaptureMode.MANUAL and not call.caller.is_staff:
+                raise Problem("forbidden", "Only staff may use manual capture")
+            return payment_rules.pay(draft, body.token, body.capture, body.return_url or "")
+
+        return await self._orders.change(call.command, call.caller, id, pay)
+
+    @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
+    async def list_payments(self, call: Call, id: Id) -> web.Response:
+        """List the attempts to pay an order, the oldest first"""
+        found = await self._orders.read_for(call.caller, id)
+        return json_response(encode(list(map(part_body, found.payments.values()))))
+
+    @get("/v1/orders/{id}/payments/{attempt}", {200: PaymentBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_payment(self, call: Call, id: Id, attempt: Number) -> web.Response:
+        """Read an attempt to pay an order"""
+        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Payment, attempt))
+
+    @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
+    async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Answer:
+        """Check a payment after the customer has confirmed it
+
+        Call this when the customer comes back from the provider's page. Then a worker asks the provider for the result
+        at once. Without this call it asks a little later.
+        """
+
+        def ask(draft: Draft) -> Payment:
+            draft.schedule(PAYMENT_JOB, payment_subject(id, attempt), once=True)
+            return draft.find(Payment, attempt)
+
+        return await self._orders.change(call.command, call.caller, id, ask)
+
+    @post(
+        "/v1/orders/{id}/payments/{attempt}/capture",
+        {200: PaymentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "amount_too_large"),
+    )
+    async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Answer:
+        """Capture an authorised payment, or part of it"""
+        return await self._orders.change(call.command, call.caller, id, payment_rules.capture, attempt, body.amount)
+
+    @post(
+        "/v1/orders/{id}/refunds",
+        {201: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "amount_too_large", "too_many_refunds"),
+    )
+    async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Answer:
+        """Refund an order, or part of its price"""
+        return await self._orders.change(
+            call.command, call.caller, id, payment_rules.refund, body.amount, body.reason, is_goodwill=body.goodwill
+        )
+
+    @post(
+        "/v1/orders/{id}/refunds/{number}/settle-outside",
+        {200: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Answer:
+        """Settle a failed refund outside the provider
+
+        Call this after you have given the money back by other means, for example by transfer. It counts as refunded
+        then. If the order is `cancelling`, this can complete the cancellation.
+        """
+        return await self._orders.change(call.command, call.caller, id, payment_rules.settle_outside, number, body.note)
+
+    @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
+    async def list_refunds(self, call: Call, id: Id) -> web.Response:
+        """List an order's refunds, the oldest first"""
+        found = await self._orders.read_for(call.caller, id)
+        return json_response(encode(list(map(part_body, found.refunds.values()))))
+
+    @get("/v1/orders/{id}/refunds/{number}", {200: RefundBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_refund(self, call: Call, id: Id, number: Number) -> web.Response:
+        """Read a refund"""
+        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Refund, number))
+
+
+class WebhookEndpoints:
+    def __init__(self, store: kvstore.Client, open_provider: OpenProvider) -> None:
+        self._store = store
+        self._open_provider = open_provider
+        self._provider: Provider
+        self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
+
+    async def running(self, _: web.Application) -> AsyncIterator[None]:
+        """Open the provider with an HTTP client, and close the client at the end. For aiohttp's `cleanup_ctx`."""
+        async with aiohttp.ClientSession(connector=outgoing()) as session:
+            self._provider = self._open_provider(session)
+            yield
+
+    @post(
+        "/v1/webhooks/{provider}",
+        {204: None},
+        reads_token=False,
+        signed=True,
+        problems=("invalid_webhook", "body_timeout"),
+    )
+    async def take_webhook(self, call: Call, provider: Annotated[str, Meta(max_length=40)]) -> web.Response:
+        """Receive a webhook of the payment provider
+
+        Only for the provider: the request must have its signature. If an event comes twice, the second one has no
+        effect.
+        """
+        if provider != self._provider.name:
+            raise Problem("not_found", "There is no provider of this name")
+        body = await read_body(call.request)
+        try:
+            event = self._provider.verify(call.request.headers, body, time.time())
+        except InvalidWebhook as error:
+            raise Problem("invalid_webhook", str(error)) from None
+        if event is not None:
+            order, attempt, operation = event.key.split(":")
+            name, _, number = operation.partition("-")
+            if name == Operation.REFUND:
+                job = jobs.put(REFUND_JOB, payment_subject(int(order), int(number or 1)), once=True)
+            else:
+                job = jobs.put(PAYMENT_JOB, payment_subject(int(order), int(attempt)), once=True)
+            key = inbox_key(provider, event.id)
+            mark = encode(InboxMark(event.kind, event.key, now_ms()))
+            await self._store.txn(
+                compare=[kvstore.absent(key)],
+                success=[kvstore.Put(key, mark, lease=await self._lease.take()), job],
+            )
+        return web.Response(status=204)

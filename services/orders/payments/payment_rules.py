@@ -1,0 +1,464 @@
+"""The rules of payments and refunds: how a command, or an answer of the provider, changes an order.
+
+`draft.py` explains what a rule is.
+
+- refunded ≤ captured ≤ authorised. This holds for each payment, and for the sums of an order.
+- An order has at most one live payment. So it is never paid twice.
+- A payment may be *unwanted*: the order was cancelled while the payment was in progress, for example. Then its money
+  goes back: an authorised amount is voided, a captured one is refunded.
+- A request's key is stored before the provider is called. The rule writes the key and a job; the job's handler calls
+  the provider (`job_handlers.py`).
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from services.contracts.currencies import amount_text
+from services.contracts.orders import CaptureMode, RefundOrigin
+from services.contracts.states import (
+    IN_FLIGHT,
+    PAYMENT,
+    REFUND,
+    OrderEvent,
+    OrderState,
+    PaymentEvent,
+    PaymentState,
+    RefundEvent,
+    RefundState,
+)
+from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject, settle
+from services.orders.order.records import Order, Payment, Refund, StockHeld
+from services.orders.payments.provider import Charge, DeclineCode, Operation, next_request_key, request_key
+from services.shared.problems import Problem, field_problem
+
+# A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
+# their number is limited.
+PAYMENTS_MAX: Final = 20
+REFUNDS_MAX: Final = 50
+CAPTURES_MAX: Final = 20
+# A webhook tells when the customer has confirmed a payment. The provider is also asked this often, in case the webhook
+# is lost.
+ACTION_POLL_MS: Final = 15_000
+
+REASON_CANCELLED: Final = "order_cancelled"
+_FAILED: Final = RefundState.FAILED
+# The provider is working on the payment, and the customer can only wait.
+_SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
+# A customer may try another card while a payment is in one of these.
+_GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
+LATE_CAPTURE: Final = "late_capture"
+REFUND_FAILED: Final = "refund_failed"
+CAPTURE_REFUSED: Final = "capture_refused"
+HOLD_LOST: Final = "hold_lost"
+# How long the customer may pay again after an authorisation has lapsed. The goods stay reserved in this time. Staff
+# have to write to the customer, and a weekend may pass before the customer reads it.
+PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
+
+
+# --- commands of customers and staff ----------------------------------------------------------------------------------
+
+
+def pay(draft: Draft, token: str, capture: CaptureMode, return_url: str = "") -> Payment:
+    """Begin an attempt to pay the order. If another attempt is in progress, it is voided, and the new one is sent after
+    that. So the provider never holds money for both. Raises `Problem`: `order_state`, `payment_in_progress`,
+    `too_many_payments`."""
+    order = draft.order
+    if order.state is not OrderState.PENDING_PAYMENT:
+        raise Problem("order_state", f"An order that is {order.state} cannot be paid")
+    if draft.now_ms >= order.expires_ms:
+        raise Problem("order_state", "The time to pay this order is over")
+    if order.payments >= PAYMENTS_MAX:
+        raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} attempts to pay it")
+    _make_way(draft, token)
+    attempt = order.payments + 1
+    draft.set(payments=attempt)
+    payment = Payment(
+        order_id=order.id,
+        attempt=attempt,
+        state=PAYMENT.next(None, PaymentEvent.CREATE),
+        amount=order.owed,
+        currency=order.currency,
+        token=token,
+        capture=capture,
+        request_key=request_key(order.id, attempt, Operation.AUTHORISE),
+        created_ms=draft.now_ms,
+        updated_ms=draft.now_ms,
+        return_url=return_url,
+    )
+    return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
+
+
+def _make_way(draft: Draft, token: str) -> None:
+    """End the payments in progress, because the customer tries another card. Raises `Problem` `payment_in_progress` if
+    the same card is being charged (a form was sent twice), or if money was taken."""
+    live, waiting = draft.live_payment, draft.waiting_payment
+    for payment in (live, waiting):
+        if payment is not None and payment.state in _SENDING and payment.token == token and not payment.is_unwanted:
+            raise Problem("payment_in_progress", f"Payment {payment.attempt} is charging the same card: wait for it")
+    if live is not None and live.state not in _GIVES_WAY:
+        raise Problem("payment_in_progress", f"The money of payment {live.attempt} is being refunded: wait for it")
+    for payment in (waiting, live):
+        if payment is not None:
+            withdraw(draft, payment)
+
+
+def capture(draft: Draft, attempt: int, amount: int | None = None) -> Payment:
+    """Capture the authorised amount as far as it is still owed, or only `amount` of it. Raises `Problem`:
+    `order_state`, `not_found`, `amount_too_large`."""
+    order, payment = draft.order, draft.find(Payment, attempt)
+    state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
+    if order.state is not OrderState.CONFIRMED:
+        raise Problem("order_state", f"A payment of an order that is {order.state} cannot be captured")
+    rest = min(payment.authorised, order.owed) - payment.captured
+    amount = rest if amount is None else amount
+    if payment.captures >= CAPTURES_MAX:
+        raise _too_large(f"A payment may have at most {CAPTURES_MAX} captures: cancel the goods that are not paid")
+    if rest <= 0 or amount > rest:
+        raise _too_large(f"At most {amount_text(max(rest, 0), order.currency)} may still be captured")
+    number = payment.captures + 1
+    key = request_key(order.id, attempt, Operation.CAPTURE, number)
+    return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
+
+
+def refund(
+    draft: Draft, amount: int | None, reason: str, return_number: int = 0, *, is_goodwill: bool = False
+) -> Refund:
+    """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
+    `amount_too_large`, `too_many_refunds`."""
+    if draft.order.refunds >= REFUNDS_MAX:
+        raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} refunds")
+    return give_back(draft, amount, reason, return_number, is_goodwill=is_goodwill)
+
+
+def give_back(
+    draft: Draft, amount: int | None, reason: str, return_number: int = 0, *, is_goodwill: bool = False
+) -> Refund:
+    """Refund as `refund` does, but without a limit on the number of refunds. It is for refunds that follow from an
+    answer of the provider or from a cancellation: they cannot be refused. There is at most one for each capture and for
+    each line, and one for the cancellation of the order."""
+    order = draft.order
+    rests = {payment.attempt: payment.captured - payment.refunded for payment in draft.payments.values()}
+    attempt = max((attempt for attempt, rest in rests.items() if rest >= (amount or 1)), default=0)
+    if not attempt:
+        if not order.captured:
+            raise Problem("order_state", "Nothing was captured for this order")
+        raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded")
+    amount = rests[attempt] if amount is None else amount
+    draft.set(refunds_pending=order.refunds_pending + amount)
+    draft.schedule(REFUND_JOB, payment_subject(order.id, order.refunds + 1))
+    return add_refund(
+        draft, RefundEvent.REQUEST, attempt, amount, reason, return_number=return_number, is_goodwill=is_goodwill
+    )
+
+
+def add_refund(draft: Draft, event: RefundEvent, attempt: int, amount: int, reason: str, **more: Any) -> Refund:
+    """Add a refund of a payment to the order. `event` creates it. `more` are further fields."""
+    order = draft.order
+    number = order.refunds + 1
+    draft.set(refunds=number)
+    count_refunded(draft, attempt, amount)
+    refund = Refund(
+        order_id=order.id,
+        number=number,
+        attempt=attempt,
+        state=REFUND.next(None, event),
+        amount=amount,
+        currency=order.currency,
+        reason=reason,
+        request_key=request_key(order.id, attempt, Operation.REFUND, number),
+        created_ms=draft.now_ms,
+        updated_ms=draft.now_ms,
+        **more,
+    )
+    return draft.put(refund)
+
+
+def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
+    """Add `amount` to the refunded money of a payment and of the order. If the money came back, it is negative."""
+    payment = draft.payments[attempt]
+    draft.put(payment, refunded=payment.refunded + amount)
+    draft.set(refunded=draft.order.refunded + amount)
+
+
+def overpaid(draft: Draft) -> int:
+    """Return what the customer has paid beyond the price of the goods that stay theirs, in minor units.
+
+    Goods stay unless they are cancelled or came back. A refund names no piece, so it counts for the pieces that are
+    cancelled or come back first. Goodwill counts for none of them: it was not given for the goods.
+    """
+    return max(0, paid_for_goods(draft) - price_of_what_stays(draft.order))
+
+
+def price_of_what_stays(order: Order) -> int:
+    """Return the price of the pieces that were neither cancelled nor returned, in minor units."""
+    return sum(line.unit_price * (line.quantity - line.cancelled - line.returned) for line in order.lines)
+
+
+def may_ship_goods(draft: Draft) -> bool:
+    """Return whether goods with a price may still be shipped. If all money was refunded, they may be shipped only if
+    the refund was goodwill: the last refund was, or without goodwill the customer has paid for the goods that stay."""
+    order = draft.order
+    if order.captured > order.refunded:
+        return True
+    last = next((one for one in reversed(draft.refunds.values()) if one.state is not _FAILED), None)
+    is_goodwill = last is not None and last.is_goodwill
+    return is_goodwill or paid_for_goods(draft) >= price_of_what_stays(order)
+
+
+def paid_for_goods(draft: Draft) -> int:
+    """Return what was captured and not refunded, in minor units. Goodwill does not count as refunded: it was not given
+    for the goods."""
+    goodwill = sum(one.amount for one in draft.refunds.values() if one.is_goodwill and one.state is not _FAILED)
+    return draft.order.captured - (draft.order.refunded - goodwill)
+
+
+def refund_due(draft: Draft, overpaid_before: int) -> int:
+    """Return the amount to refund for pieces that were just cancelled or returned, in minor units: their price, less
+    earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change."""
+    order = draft.order
+    return min(overpaid(draft) - overpaid_before, order.captured - order.refunded)
+
+
+def withdraw(draft: Draft, payment: Payment) -> None:
+    """End a payment that is not wanted any more. If it was never sent, it fails. If it is authorised, it is voided. If
+    money was taken, it is refunded. If the result is still open, the payment is marked as unwanted, and gets a new
+    job, because the old one may be parked."""
+    if payment.state is PaymentState.CREATED:
+        draft.move(payment, PaymentEvent.WITHDRAW, failure="withdrawn")
+    elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
+        _void(draft, payment, is_unwanted=True)
+    elif payment.state in IN_FLIGHT:
+        _send(draft, payment, is_unwanted=True)
+    elif payment.captured > payment.refunded:
+        give_back(draft, payment.captured - payment.refunded, REASON_CANCELLED)
+
+
+def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
+    """Void an unwanted payment for which the provider has no result yet, instead of waiting for the result."""
+    _void(draft, draft.find(Payment, attempt), charge=charge)
+
+
+def void_refused(draft: Draft, attempt: int) -> None:
+    """The provider refused to void the payment. Store a new key, because the next request needs one."""
+    payment = draft.find(Payment, attempt)
+    draft.put(payment, request_key=next_request_key(payment.request_key))
+
+
+def release(draft: Draft) -> None:
+    """Void the authorised payment if the order costs nothing any more, because all lines with a price are cancelled."""
+    payment = draft.live_payment
+    if payment is not None and payment.state is PaymentState.AUTHORISED and draft.order.owed == 0:
+        withdraw(draft, payment)
+
+
+def settle_outside(draft: Draft, number: int, note: str) -> Refund:
+    """Staff gave the money of a failed refund back by other means: by transfer, or in cash. Raises `Problem`:
+    `not_found`, `order_state`."""
+    failed = draft.find(Refund, number)
+    state = REFUND.next(failed.state, RefundEvent.SETTLE_OUTSIDE)
+    if failed.origin is not RefundOrigin.SHOP:
+        raise Problem("order_state", "The money of this refund came back to the shop: there is nothing to give back")
+    payment = draft.payments[failed.attempt]
+    rest = payment.captured - payment.refunded
+    if failed.amount > rest:
+        left = amount_text(rest, failed.currency)
+        raise Problem("order_state", f"Only {left} of the payment are left: another refund gave the rest back")
+    count_refunded(draft, payment.attempt, failed.amount)
+    settled = draft.put(failed, state=state, note=note)
+    settle(draft)
+    return settled
+
+
+# --- results from the provider ----------------------------------------------------------------------------------------
+
+
+def sent(draft: Draft, attempt: int) -> None:
+    """The payment is about to be sent, so from now on the provider may have it."""
+    draft.move(draft.find(Payment, attempt), PaymentEvent.SEND)
+
+
+def lost(draft: Draft, attempt: int) -> None:
+    """The provider gave no usable answer to the authorisation."""
+    payment = draft.find(Payment, attempt)
+    if payment.state is PaymentState.AUTHORISING:
+        draft.move(payment, PaymentEvent.GET_NO_ANSWER)
+
+
+def action_required(draft: Draft, attempt: int, charge: str, url: str) -> None:
+    """The customer has to open `url` and confirm the payment."""
+    payment = draft.find(Payment, attempt)
+    draft.move(payment, PaymentEvent.REQUIRE_ACTION, charge=charge, action_url=url)
+    wait_for_customer(draft, attempt)
+
+
+def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
+    """The customer has not confirmed the payment yet, and may never do it. Ask the provider again later, until the time
+    to pay is over. There is only one such job at a time, even if webhooks ask in between. `asked_ms` is the due time
+    of the job that asked now."""
+    order, payment = draft.order, draft.find(Payment, attempt)
+    if payment.is_unwanted or draft.now_ms >= order.expires_ms:
+        withdraw(draft, payment)
+    elif payment.poll_ms <= max(draft.now_ms, asked_ms):
+        poll_ms = draft.now_ms + ACTION_POLL_MS
+        draft.put(payment, poll_ms=poll_ms)
+        draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
+
+
+def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
+    """The provider holds the amount, so the order is confirmed. If the payment is not wanted any more, or the amount is
+    too small, the payment is voided. Somebody may have voided or captured the charge at the provider already. That
+    counts as well."""
+    if charge.is_voided:
+        declined(draft, attempt, DeclineCode.VOIDED, "somebody voided it at the provider", charge.id)
+        return
+    payment = draft.find(Payment, attempt)
+    payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, action_url="")
+    order = draft.order
+    draft.set(authorised=charge.authorised)
+    is_wanted = not payment.is_unwanted and order.state is OrderState.PENDING_PAYMENT
+    is_wanted = is_wanted and charge.authorised >= order.owed
+    if is_wanted:
+        confirm(draft)
+    if charge.captured:
+        draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured)
+        captured(draft, attempt, charge)
+    elif not is_wanted:
+        withdraw(draft, payment)
+    if is_wanted and payment.capture is CaptureMode.AUTOMATIC and draft.order.captured < order.owed:
+        capture(draft, attempt)
+
+
+def confirm(draft: Draft) -> None:
+    """Confirm the order: it is paid, or there is nothing to pay. A waiting payment with another card is not sent."""
+    waiting = draft.waiting_payment
+    if waiting is not None:
+        withdraw(draft, waiting)
+    draft.hold_stock_as(StockHeld.ALLOCATED)
+    draft.advance(OrderEvent.PAY)
+
+
+def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "") -> None:
+    """The provider declined the payment, and this is final."""
+    payment = draft.find(Payment, attempt)
+    charge = charge or payment.charge
+    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, action_url="", charge=charge)
+    settle(draft)
+
+
+def captured(draft: Draft, attempt: int, charge: Charge) -> None:
+    """Money was captured, by the shop or by somebody at the provider. If the order still waits for payment, it is paid,
+    and no other card is charged. If the order has ended, the money is refunded."""
+    payment = draft.find(Payment, attempt)
+    is_all = charge.captured >= charge.authorised
+    overpaid_before = overpaid(draft)
+    event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART
+    taken = draft.order.captured + charge.captured - payment.captured
+    draft.set(authorised=charge.authorised, captured=taken)
+    payment = draft.move(payment, event, authorised=charge.authorised, captured=charge.captured, action_url="")
+    if draft.order.state is OrderState.PENDING_PAYMENT and charge.captured >= draft.order.owed:
+        confirm(draft)
+    if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        if draft.order.state is not OrderState.CANCELLING:
+            draft.want_attention(LATE_CAPTURE)
+        withdraw(draft, payment)
+    else:
+        excess = refund_due(draft, overpaid_before)
+        if excess > 0:  # lines were cancelled during the capture
+            give_back(draft, excess, REASON_CANCELLED)
+    settle(draft)
+
+
+def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
+    """The provider refused the capture of an authorised amount. Staff have to look at the order, and may try again,
+    unless it has ended. `charge` is the present state: somebody may have captured the money at the provider, or the
+    authorisation may have lapsed."""
+    payment = draft.find(Payment, attempt)
+    if charge is not None and charge.captured > payment.captured:
+        captured(draft, attempt, charge)
+        if draft.order.state is OrderState.CONFIRMED and draft.order.captured < draft.order.owed:
+            draft.want_attention(CAPTURE_REFUSED)
+        return
+    if charge is not None and charge.is_voided and not payment.captured:
+        hold_lost(draft, attempt)
+        return
+    event = PaymentEvent.REFUSE_PART if payment.captured else PaymentEvent.REFUSE
+    payment = draft.move(payment, event, capture_amount=0)
+    order = draft.order
+    if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        withdraw(draft, payment)
+    elif order.captured < order.owed:
+        draft.want_attention(CAPTURE_REFUSED)
+    else:
+        release(draft)
+    settle(draft)
+
+
+def hold_lost(draft: Draft, attempt: int) -> None:
+    """The authorisation has lapsed, or somebody voided it at the provider. If the order needs the money, it waits for
+    payment again, for `PAY_AGAIN_MS`, and its goods stay reserved. (Nothing of it is shipped yet: goods are shipped
+    only after the capture.)"""
+    payment = draft.find(Payment, attempt)
+    draft.move(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)
+    draft.set(authorised=0)
+    if draft.order.state is OrderState.CONFIRMED and draft.order.owed:
+        draft.hold_stock_as(StockHeld.RESERVED)
+        draft.set(expires_ms=draft.now_ms + PAY_AGAIN_MS)
+        draft.advance(OrderEvent.LOSE_PAYMENT)
+        draft.want_attention(HOLD_LOST)
+    settle(draft)
+
+
+def voided(draft: Draft, attempt: int) -> None:
+    """The void has succeeded: the provider no longer holds the amount."""
+    payment = draft.find(Payment, attempt)
+    draft.move(payment, PaymentEvent.FINISH_VOID, action_url="")
+    draft.set(authorised=0)
+    settle(draft)
+
+
+def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
+    """The customer has the money back. `provider_id` is the provider's id of the refund."""
+    pending = draft.find(Refund, number)
+    draft.move(pending, RefundEvent.SUCCEED, provider_id=provider_id)
+    draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
+    _reconcile_soon(draft, pending.attempt)
+    settle(draft)
+
+
+def refund_failed(draft: Draft, number: int, code: str) -> None:
+    """The customer's bank did not accept the refund. The shop still has the money, and staff have to give it back in
+    another way."""
+    pending = draft.find(Refund, number)
+    draft.move(pending, RefundEvent.FAIL, failure=code)
+    count_refunded(draft, pending.attempt, -pending.amount)
+    draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
+    draft.want_attention(REFUND_FAILED)
+    _reconcile_soon(draft, pending.attempt)
+    settle(draft)
+
+
+def _reconcile_soon(draft: Draft, attempt: int) -> None:
+    """Have a worker compare the charge with the payment's record (`reconciliation_rules.py`). While a refund is
+    pending, a refund by somebody else cannot be told from it. And a refund may have failed because somebody else gave
+    the money back."""
+    draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
+
+
+# --- helpers ----------------------------------------------------------------------------------------------------------
+
+
+def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
+    """Have a worker void the payment, and change fields of it."""
+    key = request_key(payment.order_id, payment.attempt, Operation.VOID)
+    _send(draft, payment, state=PAYMENT.next(payment.state, PaymentEvent.VOID), request_key=key, **changes)
+
+
+def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
+    """Store the payment with these changes, and the job that sends its next request."""
+    draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt))
+    return draft.put(payment, **changes)
+
+
+def _too_large(detail: str) -> Problem:
+    return field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")

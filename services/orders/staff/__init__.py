@@ -1,0 +1,1 @@
+"""What staff need for their work on orders: search, statistics, and notes."""

@@ -1,0 +1,89 @@
+"""Notes of staff on an order. Customers never see them.
+
+A note is a record of its own. It does not change the order, and has no event. So a customer cannot even tell that there
+is one.
+
+Staff write personal things into notes. So the text is encrypted with the shop's key, as the order's address is, and it
+is not in the audit log. After the customer's account is erased, no note can be added, and `erasure.py` deletes the
+existing ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import kvstore
+from services.contracts.orders import NoteBody
+from services.orders.order.order_store import no_order
+from services.orders.order.records import Note, decode_order, note_key, notes_of, order_key
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Change, StaffRequest
+from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.ids import now_ms
+from services.shared.store.personal_data import SHOP, erased_key, personal_data
+from services.shared.store.records import body_of, encode, read_ranges
+
+# The longest note has 11 KB when it is encrypted. So all notes of an order fit into one result of the store (1 MiB).
+NOTES_MAX: Final = 50
+
+
+class OrderNotes:
+    """Adds and reads notes. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._personal = personal_data(store)
+        self._audit = AuditLog(store)
+
+    async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Answer:
+        """Add a note as a command of `user_id`, who is staff. Raises `Problem`: `not_found`, `too_many_notes`,
+        `customer_erased`."""
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            customer, notes = await self._read(order_id, keys_only=True)
+            if await self._store.get(erased_key(customer)) is not None:
+                raise Problem("customer_erased", "Nothing more may be noted about this customer's orders")
+            if len(notes) >= NOTES_MAX:
+                raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
+            note = Note(order_id, len(notes) + 1, text, user_id, now_ms())
+            key = note_key(order_id, note.number)
+            return Attempt(
+                Answer(201, encode(body_of(NoteBody, note)), is_personal=True),
+                # Without the second comparison, a slow request could write its note after the erasure has run.
+                compare=[kvstore.absent(key), kvstore.absent(erased_key(customer))],
+                success=[kvstore.Put(key, await self._personal.encode(note, SHOP))],
+                change=Change((customer,), after={"note": note.number}),
+            )
+
+        return await command.run(self._store, prepare)
+
+    async def read(self, staff: StaffRequest, order_id: int) -> list[NoteBody]:
+        """Return the notes of an order, the oldest first. If there are any, the audit log records the look. Raises
+        `Problem`: `not_found`, `invalid_token`."""
+        customer, records = await self._read(order_id)
+        notes = await self._personal.decode_all(Note, [record.value for record in records])
+        if notes:
+            await self._audit.record_view(staff, customer)
+        return [body_of(NoteBody, note) for note in notes]
+
+    async def _read(self, order_id: int, *, keys_only: bool = False) -> tuple[int, tuple[kvstore.Record, ...]]:
+        """Return the id of the order's customer, and the records of its notes. Raises `Problem` `not_found`."""
+        ranges = [kvstore.Range(order_key(order_id)), _notes_range(order_id, keys_only=keys_only)]
+        order, notes = await read_ranges(self._store, ranges)
+        if not order:
+            raise no_order()
+        return decode_order(order[0].value).user_id, notes
+
+
+async def forget_notes(store: kvstore.Client, order_ids: Sequence[int]) -> None:
+    """Delete all notes of these orders."""
+    ranges = [_notes_range(order_id, keys_only=True) for order_id in order_ids]
+    for notes in await read_ranges(store, ranges):
+        if notes:  # order by order: the notes of many orders may be more than one transaction may delete
+            await store.txn(success=[kvstore.Delete(record.key) for record in notes])
+
+
+def _notes_range(order_id: int, *, keys_only: bool) -> kvstore.Range:
+    prefix = notes_of(order_id)
+    return kvstore.Range(prefix, kvstore.prefix_end(prefix), keys_only=keys_only)

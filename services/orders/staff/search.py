@@ -1,0 +1,302 @@
+"""The search for orders. Customers find their own orders, and staff find all.
+
+One of four indexes gives the candidates:
+- the index of orders that need attention, if the query asks for these;
+- the index of one user's orders, if the query names a user or an email, and always for customers;
+- the index of open returns, if the query asks for orders with a return that waits;
+- otherwise the index by state. A query without a state reads the ranges of all states in one transaction, and merges
+  them, the newest first. Only confirmed orders wait for a capture, a shipment or a delivery.
+
+If the query has a period, only this part of the index is read. Then the record of each candidate is read, and all
+conditions are checked against it. A page ends after `SCANNED_MAX` candidates. So it may have fewer orders than were
+asked for, or none, and its cursor continues after them.
+
+The user service's index of emails leads from an email to the user. It has no emails of erased accounts.
+
+If staff ask for the orders of one customer, that is in the audit log. An order alone names nobody, but such a list says
+what somebody buys.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+import kvstore
+from services.contracts.orders import OrderBody
+from services.contracts.states import OrderState
+from services.orders.catalogue.records import Sku
+from services.orders.order.bodies import order_of
+from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
+from services.orders.order.records import (
+    ATTENTION,
+    Order,
+    ReturnWait,
+    decode_order,
+    inverted,
+    open_return_key,
+    open_returns_of,
+    order_key,
+    user_orders_of,
+)
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.audit_log import AuditLog, StaffRequest
+from services.shared.store.ids import ID_MAX, Moment, parse_order_number
+from services.shared.store.records import read_keys, read_values
+from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
+from services.shared.web.tokens import Caller
+from services.users.email_index import find_account
+from services.users.emails import EMAIL_BYTES_MAX, email_or_none
+
+NUMBER_CHARS_MAX: Final = 40
+
+
+OrderNumber = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=NUMBER_CHARS_MAX,
+        description="The order's number. Hyphens, blanks and small letters do not matter.",
+    ),
+]
+AttentionCode = Annotated[str, Meta(max_length=64, pattern=r"\A[a-z0-9]+(_[a-z0-9]+)*\Z", examples=["refund_failed"])]
+# JSON Schema's format `email` comes closest to the real check (`email_or_none`).
+CustomersEmail = Annotated[
+    str,
+    Meta(
+        min_length=3,
+        max_length=EMAIL_BYTES_MAX,
+        description="For staff: the customer's complete email. If no account has it, no orders are found.",
+        extra_json_schema={"format": "email"},
+    ),
+]
+
+
+class WaitsFor(StrEnum):
+    """The work that an order waits for. An order may wait for several things at once.
+
+    - `capture`: it is confirmed, and less is captured than is owed.
+    - `shipment`: it is confirmed and paid, and has pieces that are still to be shipped.
+    - `delivery`: it has shipped pieces that are not delivered.
+    - `return_decision`: it has a return that is requested.
+    - `return_goods`: it has a return that is approved or partially received.
+    """
+
+    CAPTURE = "capture"
+    SHIPMENT = "shipment"
+    DELIVERY = "delivery"
+    RETURN_DECISION = "return_decision"
+    RETURN_GOODS = "return_goods"
+
+
+_OF_RETURNS: Final[dict[WaitsFor | None, ReturnWait]] = {
+    WaitsFor.RETURN_DECISION: ReturnWait.DECISION,
+    WaitsFor.RETURN_GOODS: ReturnWait.GOODS,
+}
+
+
+def _may_wait_for(order: Order, work: WaitsFor) -> bool:
+    """Return whether the order waits for this work. For returns, the order's record only tells whether one is open. The
+    index of open returns tells what it waits for."""
+    is_confirmed = order.state is OrderState.CONFIRMED
+    match work:
+        case WaitsFor.CAPTURE:
+            return is_confirmed and order.captured < order.owed
+        case WaitsFor.SHIPMENT:
+            return is_confirmed and order.captured >= order.owed and any(line.open for line in order.lines)
+        case WaitsFor.DELIVERY:
+            return any(line.shipped > line.delivered for line in order.lines)
+        case WaitsFor.RETURN_DECISION | WaitsFor.RETURN_GOODS:
+            return any(line.returning for line in order.lines)
+
+
+class OrderQuery(PageQuery, frozen=True):
+    """The conditions of a search. An order must meet all that are given."""
+
+    state: OrderState | None = None
+    user_id: Annotated[int, Meta(ge=1, le=ID_MAX, description="For staff.")] | None = None
+    email: CustomersEmail | None = None
+    number: OrderNumber | None = None
+    sku: Annotated[Sku, Meta(description="Finds orders with this product.")] | None = None
+    placed_from: (
+        Annotated[Moment, Meta(description="Finds orders from this moment on. Send the + of an offset as %2B.")] | None
+    ) = None
+    placed_to: Annotated[Moment, Meta(description="Finds orders before this moment.")] | None = None
+    needs_attention: Annotated[bool, Meta(description="For staff: whether staff have to look at the order.")] | None = (
+        None
+    )
+    attention_code: (
+        Annotated[AttentionCode, Meta(description="For staff: a code for which staff have to look at the order.")]
+        | None
+    ) = None
+    waits_for: Annotated[WaitsFor, Meta(description="For staff: the work that the order waits for.")] | None = None
+
+
+# Candidates that are read for one page, if the index alone cannot decide. The next page continues after them.
+SCANNED_MAX: Final = 500
+_READ_AT_ONCE: Final = 100  # candidates; if all of them match, that is a full page
+
+_Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code", "waits_for"]
+
+
+class _Candidates(Struct, frozen=True):
+    """Candidates in their order. `places` are their keys in the index without the prefix, and `ids` the ids of the
+    orders. `more` is true if others follow."""
+
+    places: list[bytes]
+    ids: list[int]
+    more: bool
+
+
+_NOTHING: Final = _Candidates([], [], False)
+
+
+class _Criteria(Struct, frozen=True):
+    """A query, with the user of its email, and its period in milliseconds: from `oldest_ms` on, and before
+    `too_new_ms`."""
+
+    query: OrderQuery
+    user_id: int | None
+    oldest_ms: int | None
+    too_new_ms: int | None
+
+    def matches(self, order: Order) -> bool:
+        """Return whether the order meets all conditions, apart from its number and what its open returns wait for."""
+        query = self.query
+        return (
+            query.state in (None, order.state)
+            and self.user_id in (None, order.user_id)
+            and query.needs_attention in (None, bool(order.needs_attention))
+            and (query.attention_code is None or query.attention_code in order.attention_codes)
+            and (query.waits_for is None or _may_wait_for(order, query.waits_for))
+            and (self.oldest_ms is None or order.created_ms >= self.oldest_ms)
+            and (self.too_new_ms is None or order.created_ms < self.too_new_ms)
+            and (query.sku is None or any(line.sku.lower() == query.sku.lower() for line in order.lines))
+        )
+
+    def scan_limit(self, *decided: _Condition) -> int:
+        """Return how many candidates to read for a page. `decided` are the conditions that the index decides alone."""
+        given: dict[_Condition, bool] = {
+            "state": self.query.state is not None,
+            "user_id": self.user_id is not None,
+            "sku": self.query.sku is not None,
+            "placed": self.oldest_ms is not None or self.too_new_ms is not None,
+            "needs_attention": self.query.needs_attention is not None,
+            "attention_code": self.query.attention_code is not None,
+            "waits_for": self.query.waits_for is not None,
+        }
+        is_exact = all(name in decided for name, is_given in given.items() if is_given)
+        return self.query.limit if is_exact else SCANNED_MAX
+
+    def by_time(self) -> tuple[bytes, bytes]:
+        """Return where the page begins and ends in an index by inverted time. An empty end is the end of the index."""
+        begin = inverted(self.too_new_ms - 1) if self.too_new_ms is not None else b""
+        # A key is the time, a slash and the id. The character 0 comes after the slash, so this is after all such keys.
+        end = inverted(self.oldest_ms) + b"0" if self.oldest_ms is not None else b""
+        return self._after_cursor(begin), end
+
+    def by_id(self) -> tuple[bytes, bytes]:
+        """Return where the page begins and ends in an index by inverted id. The range may be some seconds too long."""
+        begin, end = span_of(self.oldest_ms, self.too_new_ms)
+        return self._after_cursor(begin), end
+
+    def _after_cursor(self, begin: bytes) -> bytes:
+        return max(begin, after_cursor(self.query.starting_after))
+
+
+class OrderSearch:
+    """Finds orders."""
+
+    def __init__(self, store: kvstore.Client, audit: AuditLog) -> None:
+        self._store = store
+        self._audit = audit
+
+    async def page(self, caller: Caller, query: OrderQuery, staff: StaffRequest | None) -> Page[OrderBody]:
+        """Return a page of the orders that meet the query, and that the caller may read. `staff` is None for customers.
+        Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`."""
+        if not caller.is_staff:
+            for_staff = (query.needs_attention, query.attention_code, query.email, query.waits_for)
+            if any(one is not None for one in for_staff) or query.user_id not in (None, caller.user_id):
+                raise Problem("forbidden", "Only staff may search the orders of others")
+            query = msgspec.structs.replace(query, user_id=caller.user_id)
+        wanted = await self._criteria(query)
+        customer = wanted.user_id if wanted is not None else None
+        if staff is not None and customer not in (None, caller.user_id):
+            await self._audit.record_view(staff, customer)
+        found = await self._candidates(wanted) if wanted is not None else _NOTHING
+        chosen: list[OrderBody] = []
+        looked_at = 0
+        while wanted is not None and looked_at < len(found.ids) and len(chosen) < query.limit:
+            size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
+            keys = map(order_key, found.ids[looked_at : looked_at + size])
+            orders = await read_values(self._store, keys, decode_order)
+            matching = await self._matching(wanted, orders)
+            for order in orders:
+                if len(chosen) == query.limit:
+                    break
+                looked_at += 1
+                if order.id in matching:
+                    chosen.append(order_of(order))
+        more = found.more or looked_at < len(found.ids)
+        return Page(chosen, more, cursor_of(found.places[looked_at - 1]) if more else None)
+
+    async def _matching(self, wanted: _Criteria, orders: list[Order]) -> set[int]:
+        """Return the ids of those orders that meet all conditions."""
+        ids = [order.id for order in orders if wanted.matches(order)]
+        wait = _OF_RETURNS.get(wanted.query.waits_for)
+        if wait is None:
+            return set(ids)
+        entries = await read_keys(self._store, (open_return_key(wait, order_id) for order_id in ids))
+        return {order_id for order_id, entry in zip(ids, entries, strict=True) if entry is not None}
+
+    async def _criteria(self, query: OrderQuery) -> _Criteria | None:
+        """Return the criteria of a query, or None if no order can meet them. Raises `Problem` `invalid_parameter`."""
+        oldest_ms = moment_of("placed_from", query.placed_from)
+        too_new_ms = moment_of("placed_to", query.placed_to)
+        if oldest_ms is not None and too_new_ms is not None and oldest_ms > too_new_ms:
+            raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
+        user_id = query.user_id
+        if query.email is not None:
+            owner = await find_account(self._store, query.email)
+            if owner is None and email_or_none(query.email) is None:
+                raise parameter_problem("email", "invalid_value", "This is not an email address")
+            if owner is None or user_id not in (None, owner):
+                return None
+            user_id = owner
+        return _Criteria(query, user_id, oldest_ms, too_new_ms)
+
+    async def _candidates(self, wanted: _Criteria) -> _Candidates:
+        """Return the candidates from the index that leaves the fewest."""
+        query = wanted.query
+        if query.number is not None:
+            order_id = parse_order_number(query.number)
+            is_there = order_id is not None and await self._store.get(order_key(order_id)) is not None
+            return _Candidates([b""], [order_id], False) if order_id is not None and is_there else _NOTHING
+        if query.needs_attention or query.attention_code is not None:
+            return await self._merged([ATTENTION], wanted, wanted.scan_limit("needs_attention"))
+        if wanted.user_id is not None:
+            prefix = user_orders_of(wanted.user_id)
+            scan_limit = wanted.scan_limit("user_id", "placed")
+            begin, end = wanted.by_time()
+            if end and begin >= end:
+                return _NOTHING
+            until = prefix + end if end else kvstore.prefix_end(prefix)
+            found = await self._store.range(prefix + begin, until, limit=scan_limit + 1, keys_only=True)
+            places = [record.key[len(prefix) :] for record in found.records[:scan_limit]]
+            ids = [int(place.rpartition(b"/")[2]) for place in places]
+            return _Candidates(places, ids, len(found.records) > scan_limit)
+        if query.waits_for in _OF_RETURNS:
+            return await self._merged([open_returns_of(_OF_RETURNS[query.waits_for])], wanted, wanted.scan_limit())
+        possible = list(OrderState) if query.waits_for is None else [OrderState.CONFIRMED]
+        states = [state for state in possible if query.state in (None, state)]
+        return await self._merged(indexes_of(states), wanted, wanted.scan_limit("state"))
+
+    async def _merged(self, prefixes: list[bytes], wanted: _Criteria, scan_limit: int) -> _Candidates:
+        """Return the candidates of several indexes by inverted id, merged."""
+        places = await read_places(self._store, prefixes, *wanted.by_id(), scan_limit + 1)
+        return _Candidates(
+            places[:scan_limit], [id_at(place) for place in places[:scan_limit]], len(places) > scan_limit
+        )

@@ -1,0 +1,111 @@
+"""Statistics for staff: how many orders were placed in each interval of a period, and what became of them.
+
+Nothing is counted in advance, because that would make each order slower. The orders of the period are read from the
+index by state, the newest first and all at one revision. So an order that changes meanwhile counts exactly once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct, field
+
+import kvstore
+from services.contracts.orders import IntervalStatistics, StatisticsBody
+from services.contracts.states import OrderState
+from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
+from services.orders.order.records import STATE_INDEX, Order, decode_order, order_key
+from services.shared.problems import parameter_problem
+from services.shared.store.ids import Moment, timestamp
+from services.shared.store.records import read_ranges
+from services.shared.web.endpoints import Query
+from services.shared.web.paging import moment_of
+
+INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
+# These limit the cost of one request. A usual order has less than 1 KB, but the largest have 60 KB.
+ORDERS_MAX: Final = 20_000
+BYTES_MAX: Final = 32 * 1024 * 1024
+# Other requests wait while a result of the store is made or decoded. With these sizes, that takes some milliseconds.
+_PLACES_AT_ONCE: Final = 500
+_ORDERS_AT_ONCE: Final = 100
+_INTERVAL_MINUTES_MAX: Final = 366 * 24 * 60  # a year
+_LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999: a timestamp has four digits for its year
+
+_PAID: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
+_LOST: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED})
+
+
+class StatisticsQuery(Query, frozen=True):
+    """A period, and the length of its intervals."""
+
+    placed_from: Annotated[Moment, Meta(description="The first interval begins here. Send the + of an offset as %2B.")]
+    placed_to: Annotated[Moment, Meta(description="The last interval ends here, so it may be shorter than the others.")]
+    interval_minutes: Annotated[int, Meta(ge=1, le=_INTERVAL_MINUTES_MAX, description="The length of an interval.")] = (
+        60
+    )
+
+
+class _Sums(Struct):
+    placed: int = 0
+    paid: int = 0
+    lost: int = 0
+    revenue: Counter[str] = field(default_factory=Counter)
+
+    def add(self, order: Order) -> None:
+        self.placed += 1
+        self.paid += order.state in _PAID
+        self.lost += order.state in _LOST
+        if order.captured:
+            self.revenue[order.currency] += order.captured - (order.refunded - order.refunds_pending)
+
+
+async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> StatisticsBody:
+    """Return the statistics of a period. Raises `Problem` `invalid_parameter`."""
+    starts = _starts_ms(query)
+    sums = [_Sums() for _ in starts]
+    count = size_bytes = 0
+    is_complete = True
+    async with aclosing(_records_of(store, starts.start, starts.stop)) as records:
+        async for record in records:
+            count, size_bytes = count + 1, size_bytes + len(record.value)
+            if count > ORDERS_MAX or size_bytes > BYTES_MAX:
+                is_complete = False
+                break
+            order = decode_order(record.value)
+            if starts.start <= order.created_ms < starts.stop:
+                sums[(order.created_ms - starts.start) // starts.interval].add(order)
+    intervals = [
+        IntervalStatistics(timestamp(start_ms), one.placed, one.paid, one.lost, dict(sorted(one.revenue.items())))
+        for start_ms, one in zip(starts, sums, strict=True)
+    ]
+    return StatisticsBody(intervals, is_complete)
+
+
+def _starts_ms(query: StatisticsQuery) -> range:
+    """Return the moments at which the intervals begin. Raises `Problem` `invalid_parameter`."""
+    oldest_ms, too_new_ms = moment_of("placed_from", query.placed_from), moment_of("placed_to", query.placed_to)
+    assert oldest_ms is not None
+    assert too_new_ms is not None
+    if oldest_ms > too_new_ms:
+        raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
+    starts = range(oldest_ms, min(too_new_ms, _LAST_MS), query.interval_minutes * 60_000)
+    if len(starts) > INTERVALS_MAX:
+        message = f"A period may have at most {INTERVALS_MAX} intervals: choose longer intervals, or a shorter period"
+        raise parameter_problem("interval_minutes", "not_combinable", message)
+    return starts
+
+
+async def _records_of(store: kvstore.Client, oldest_ms: int, too_new_ms: int) -> AsyncGenerator[kvstore.Record, None]:
+    """Yield the records of the orders of a period and of some seconds around it, the newest first."""
+    revision = (await store.range(STATE_INDEX)).revision
+    indexes, (begin, end) = indexes_of(OrderState), span_of(oldest_ms, too_new_ms)
+    while places := await read_places(store, indexes, begin, end, _PLACES_AT_ONCE, revision):
+        reads = [kvstore.Range(order_key(id_at(place)), revision=revision) for place in places]
+        for at in range(0, len(reads), _ORDERS_AT_ONCE):
+            for found in await read_ranges(store, reads[at : at + _ORDERS_AT_ONCE]):
+                for record in found:
+                    yield record
+        begin = places[-1] + b"\0"

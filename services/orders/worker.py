@@ -1,0 +1,101 @@
+"""A process that does the order service's durable jobs: `python -m services worker`. Any number may run.
+
+It serves no customers. With a `Listener` it answers the same three paths for monitoring as the services do: `/livez`,
+`/readyz` (200 while the worker has its lease and reaches the store) and `/metrics` (`services.shared.work.metrics`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import AsyncExitStack
+
+import aiohttp
+import structlog
+import uvloop
+from msgspec import Struct
+from prometheus_client import CollectorRegistry
+
+import kvstore
+from services.orders.job_handlers import PARK_REASONS, OrderJobs
+from services.orders.payments.loading import OpenProvider
+from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.shared.store.clocks import clock_compared, until_clock_is_right
+from services.shared.store.connecting import connect_service
+from services.shared.web.app import operators_app
+from services.shared.web.connections import outgoing, raise_descriptor_limit
+from services.shared.web.in_flight import STATE
+from services.shared.web.metrics import Metrics
+from services.shared.web.runner import ServiceRunner
+from services.shared.web.serve import check_host, listening
+from services.shared.work.metrics import WorkMetrics
+from services.shared.work.worker import INTERNAL, PAUSE_S, Worker
+
+log = structlog.get_logger("services.worker")
+
+
+class Listener(Struct, frozen=True):
+    """The address at which a worker answers monitoring requests."""
+
+    host: str
+    port: int
+    insecure: bool = False
+
+
+def run_worker(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None = None) -> None:
+    """Work until SIGTERM or SIGINT. The worker's claims end with its lease; then another worker continues its
+    unfinished jobs. Raises `CannotServe`, and ValueError if `endpoints` is malformed."""
+    if listener is not None:
+        check_host(listener.host, listener.insecure)
+    raise_descriptor_limit()
+    uvloop.run(_work(endpoints, open_provider, listener))
+
+
+async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None) -> None:
+    loop = asyncio.get_running_loop()
+    async with (
+        connect_service(endpoints) as store,
+        clock_compared(store),
+        aiohttp.ClientSession(connector=outgoing()) as session,
+        AsyncExitStack() as stack,
+    ):
+        jobs = OrderJobs(store, open_provider(session))
+        registry = CollectorRegistry()
+        metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, INTERNAL})
+        worker = Worker(store, jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
+        app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
+        if listener is not None:
+            await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
+        working = asyncio.create_task(_run(store, worker))
+        beginning = asyncio.create_task(_begin_rounds(store))
+
+        def stop() -> None:
+            app[STATE].stopping = True
+            working.cancel()
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stop)
+        log.info("working", pid=os.getpid())
+        await asyncio.wait((working,))
+        beginning.cancel()
+        if not working.cancelled():
+            working.result()
+    log.info("stopped")
+
+
+async def _run(store: kvstore.Client, worker: Worker) -> None:
+    await until_clock_is_right(store)
+    await worker.run()
+
+
+async def _begin_rounds(store: kvstore.Client) -> None:
+    """Begin the reconciliation of payments. If the store is away, wait for it."""
+    while True:
+        try:
+            await begin_rounds(store)
+        except kvstore.KvError as error:
+            log.warning("the reconciliation of payments waits for the store", code=error.code)
+            await asyncio.sleep(PAUSE_S)
+        else:
+            return

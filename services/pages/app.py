@@ -1,0 +1,92 @@
+"""The pages for browsers: the shop, the back office, and the cluster. docs/pages.md shows them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Callable
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import aiohttp
+from aiohttp import web
+
+import kvstore
+from services.pages.cluster.controls import Controls
+from services.pages.cluster.monitor import Monitor
+from services.pages.cluster.page import ClusterPages
+from services.pages.routing import Router
+from services.pages.shop import account, cart, orders, products, sign_in
+from services.pages.staff import customers, overview
+from services.pages.staff import orders as staff_orders
+from services.pages.staff import products as staff_products
+from services.pages.visit import Site
+from services.shared.customer_keys import beside
+from services.shared.private_files import renewed_secret
+from services.shared.web.app import plain_app
+from services.shared.web.connections import outgoing
+from services.shared.web.limits import Limit
+from services.shared.web.logs import AccessLog
+from services.shared.web.serve import CannotServe
+
+_SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
+_PARTS = (products, cart, orders, sign_in, account, overview, staff_orders, staff_products, customers)
+
+
+def checked_site(users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, *, is_demo: bool) -> Site:
+    """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
+    secret cannot be used."""
+    for option, url in (("--users-url", users_url), ("--orders-url", orders_url), ("--public-url", public_url)):
+        if not re.fullmatch(r"https?://[^/?#@\s]+/?", url) and (url or option != "--public-url"):
+            raise CannotServe("startup_failed", f"{option} must be like https://shop.example.com, without a path")
+    try:
+        zone = ZoneInfo(time_zone) if time_zone else None
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise CannotServe("startup_failed", f"there is no time zone {time_zone}: give a name like Asia/Tokyo") from None
+    return Site(
+        users_url=users_url.rstrip("/"),
+        orders_url=orders_url.rstrip("/"),
+        secret=renewed_secret("PAGES_SECRET", _checked_secret),
+        name=name,
+        public_url=public_url.rstrip("/"),
+        zone=zone,
+        is_demo=is_demo,
+    )
+
+
+def _checked_secret(secret: str) -> str:
+    if min(map(len, secret.splitlines())) < _SECRET_CHARS_MIN:
+        raise kvstore.StartupError(f"PAGES_SECRET needs at least {_SECRET_CHARS_MIN} random characters in each line")
+    return secret
+
+
+def create_app(
+    store: kvstore.Client,
+    access_log: AccessLog | None = None,
+    limit: Limit | None = None,
+    *,
+    site: Site,
+    open_controls: Callable[[kvstore.Client], Controls] | None = None,
+) -> web.Application:
+    """Make the application. `open_controls` makes the buttons of the demo."""
+    assert site.is_demo == (open_controls is not None)
+    controls = open_controls(store) if open_controls is not None else None
+    monitor, router = Monitor(store), Router(site, limit)
+    app = plain_app(store, access_log)
+    pages = [page for part in _PARTS for page in part.PAGES]
+    app.add_routes(router.routes([*pages, *ClusterPages(store, monitor, controls).pages()]))
+
+    async def running(_: web.Application) -> AsyncIterator[None]:
+        # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
+        connector = outgoing(limit=0)
+        async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as router.session:
+            yield
+        if controls is not None:
+            await controls.close()
+
+    async def monitoring() -> None:
+        # In the demo, the first visitor already finds plots.
+        await asyncio.gather(monitor.run(), *([monitor.view()] if site.is_demo else []))
+
+    app.cleanup_ctx.append(running)
+    app.cleanup_ctx.append(beside(monitoring))
+    return app

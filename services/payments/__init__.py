@@ -1,1 +1,0 @@
-"""Payments: the interface that every payment provider's adapter implements, and the adapters."""

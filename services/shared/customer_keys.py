@@ -1,0 +1,84 @@
+"""The keys of the shop, as processes and commands use them."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import Any, Final
+
+import structlog
+from aiohttp import web
+
+import kvstore
+from services.shared.store.connecting import connect_service
+from services.shared.store.master_keys import add_master_key
+from services.shared.store.personal_data import personal_data
+
+_AGAIN_S: Final = 1.0
+
+log = structlog.get_logger("services")
+
+
+async def keys_checked(store: kvstore.Client, _: web.Application) -> AsyncIterator[None]:
+    """Check the master key before the service takes requests. If the store cannot be reached now, check it as soon as
+    it can, and stop the process if the key is missing or wrong. Raises `kvstore.StartupError`."""
+    try:
+        await personal_data(store).poll()
+    except kvstore.StartupError:
+        raise
+    except kvstore.KvError as error:
+        log.warning("cannot check the master key yet", code=error.code)
+        checking = asyncio.create_task(_check(store))
+        yield
+        checking.cancel()
+    else:
+        yield
+
+
+def beside(work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[web.Application], AsyncIterator[None]]:
+    """Return a context for `cleanup_ctx`, in which `work` runs as long as the application."""
+
+    async def running(_: web.Application) -> AsyncIterator[None]:
+        working = asyncio.create_task(work())
+        working.add_done_callback(_log_failure)
+        yield
+        working.cancel()
+        await asyncio.wait((working,))
+
+    return running
+
+
+def _log_failure(working: asyncio.Task[None]) -> None:
+    """Log why the work has failed. Otherwise nobody would know before the process stops."""
+    error = None if working.cancelled() else working.exception()
+    if error is not None:
+        log.error("background work has failed, and begins again when the process starts", error=repr(error))
+
+
+async def _check(store: kvstore.Client) -> None:
+    while True:
+        try:
+            await personal_data(store).poll()
+        except kvstore.StartupError as error:
+            log.error("the service stops", error=str(error))
+            signal.raise_signal(signal.SIGTERM)
+            return
+        except kvstore.KvError:
+            await asyncio.sleep(_AGAIN_S)
+        else:
+            return
+
+
+async def rotate_master_key(endpoints: str) -> str:
+    """Protect the shop's keys with a new master key. Returns what to tell the operator."""
+    async with connect_service(endpoints, is_command=True) as store:
+        personal = personal_data(store)
+        await personal.check_unlocked()
+        path = add_master_key()
+        await personal.wrap_again()
+    copy = f"{path} has a new key in its first line. Copy the file to all machines with services.\n" if path else ""
+    return (
+        f"{copy}Keep the old key as long as you may need a backup from before today. When you delete it, nobody can "
+        "read the personal data in these backups any more."
+    )

@@ -1,0 +1,188 @@
+"""The error answers of the services: RFC 9457 bodies, each with a stable code.
+
+Code below a handler raises `Problem(code, detail)`. The application (`shared/web/app.py`) turns it into the answer.
+`PROBLEMS` lists all codes; no other code can be raised. `retryable` tells a program that the same request may succeed
+if it is sent again later, unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+
+class Kind(NamedTuple):
+    """The HTTP status and the title that all problems of one code share."""
+
+    status: int
+    title: str
+    retryable: bool = False
+
+
+PROBLEMS: dict[str, Kind] = {
+    # the request itself
+    "malformed_request": Kind(400, "The request is malformed"),
+    "malformed_json": Kind(400, "The body is not JSON"),
+    "invalid_body": Kind(422, "The body is not valid"),
+    "invalid_parameter": Kind(400, "A parameter is not valid"),
+    "unsupported_media_type": Kind(415, "The body must be application/json"),
+    "body_too_large": Kind(413, "The body is too large"),
+    "body_timeout": Kind(408, "The body took too long to arrive", retryable=True),
+    "not_found": Kind(404, "There is no such resource"),
+    "method_not_allowed": Kind(405, "This resource does not support the method"),
+    "precondition_failed": Kind(412, "The record has changed since you read it"),
+    "precondition_required": Kind(428, "An If-Match header is required"),
+    "rate_limited": Kind(429, "You sent too many requests", retryable=True),
+    "too_many_streams": Kind(429, "You have too many open streams", retryable=True),
+    # authentication and roles
+    "authentication_required": Kind(401, "Sign in first"),
+    "invalid_token": Kind(401, "The access token is not valid"),
+    "token_expired": Kind(401, "The access token has expired"),
+    "wrong_credentials": Kind(401, "Email or password is wrong"),
+    "forbidden": Kind(403, "Your role may not do this"),
+    "invalid_refresh_token": Kind(401, "The refresh token is not valid"),
+    "refresh_token_reused": Kind(401, "The refresh token was used before, so its session has ended"),
+    "sign_in_throttled": Kind(429, "Too many password attempts", retryable=True),
+    "registration_throttled": Kind(429, "Too many registrations from your address", retryable=True),
+    "mail_throttled": Kind(429, "Too many mails were requested", retryable=True),
+    # accounts
+    "email_taken": Kind(409, "An account with this email exists already"),
+    "common_password": Kind(422, "This password is too common"),
+    "wrong_password": Kind(403, "The password is wrong"),
+    "account_blocked": Kind(403, "This account is blocked"),
+    "email_not_confirmed": Kind(409, "The account's email is not confirmed"),
+    "invalid_mail_token": Kind(422, "The token from the mail is wrong or has expired"),
+    "too_many_addresses": Kind(409, "The account has too many addresses"),
+    "last_admin": Kind(409, "This account is the last admin"),
+    "admin_account": Kind(409, "This account is an admin"),
+    # idempotency
+    "idempotency_key_required": Kind(400, "An Idempotency-Key header is required"),
+    "invalid_idempotency_key": Kind(400, "The Idempotency-Key header is not valid"),
+    "idempotency_key_reused": Kind(422, "This Idempotency-Key was used for another request"),
+    # products, stock, orders
+    "unknown_product": Kind(422, "There is no such product"),
+    "invalid_picture": Kind(422, "The file cannot be used as a picture"),
+    "product_unavailable": Kind(409, "This product is not for sale"),
+    "product_changed": Kind(409, "The product has changed"),
+    "insufficient_stock": Kind(409, "There is not enough stock"),
+    "too_many_pieces": Kind(422, "The quantity is above the limit for one order"),
+    "unpaid_limit": Kind(409, "Your unpaid orders have reached their limit"),
+    "stock_too_large": Kind(422, "The stock would be too large"),
+    "mixed_currencies": Kind(422, "All products of an order must have the same currency"),
+    "total_too_large": Kind(422, "The total is too large"),
+    "cart_ordered": Kind(409, "The cart was ordered already"),
+    "cart_changed": Kind(409, "The cart has changed"),
+    "cart_empty": Kind(409, "The cart is empty"),
+    "too_many_carts": Kind(409, "You have too many carts"),
+    "too_many_lines": Kind(409, "The cart has too many products"),
+    "order_state": Kind(409, "The order's state does not allow this"),
+    "not_in_order": Kind(422, "The order does not have this product, or has fewer pieces of it"),
+    "total_changed": Kind(409, "The total has changed"),
+    "payment_in_progress": Kind(409, "Another payment of this order is in progress"),
+    "too_many_payments": Kind(409, "The order has too many payment attempts"),
+    "too_many_refunds": Kind(409, "The order has too many refunds"),
+    "too_many_notes": Kind(409, "The order has too many notes"),
+    "customer_erased": Kind(409, "The account of the order's customer is erased"),
+    "amount_too_large": Kind(422, "The amount is too large"),
+    "not_paid": Kind(409, "The order is not paid"),
+    "no_delivery_address": Kind(409, "The order has no delivery address"),
+    "invalid_webhook": Kind(400, "The webhook is not valid"),
+    # the service and its store
+    "internal": Kind(500, "The service has an internal error"),
+    "overloaded": Kind(503, "The service has too many requests at once", retryable=True),
+    "shutting_down": Kind(503, "This process is shutting down", retryable=True),
+    "store_unavailable": Kind(503, "The store is not available now", retryable=True),
+    "store_full": Kind(503, "The store is full", retryable=True),
+    "contended": Kind(503, "Other requests kept changing the same record", retryable=True),
+    "outcome_unknown": Kind(503, "The request may or may not have taken effect", retryable=True),
+}
+
+
+# A command's refusal is stored for a day (`shared/store/idempotency.py`). With three errors, its record has at most
+# about 1 KiB, however long the request was. So a customer cannot fill the store with refused orders of 100 lines. Three
+# are enough to see what is wrong; a cart shows the problem of each line.
+ERRORS_MAX: Final = 3
+
+
+class FieldError(Struct, frozen=True, gc=False, rename={"place": "in"}):
+    """One mistake in a request. `in` says where it is: in the body, the query or the path. `pointer` is a JSON pointer
+    (RFC 6901) to the field or parameter, for example `/limit`. An empty pointer means the whole body."""
+
+    pointer: str
+    code: str
+    message: str
+    place: Literal["body", "query", "path"] = "body"
+
+
+class ProblemBody(Struct, frozen=True):
+    type: str
+    title: str
+    status: int
+    detail: str
+    instance: str
+    code: str
+    request_id: str
+    retryable: bool
+    errors: tuple[FieldError, ...] = ()
+
+
+class Problem(Exception):
+    """An error that ends a request with a problem body. `code` must be one of `PROBLEMS`. `detail` is for people. Of
+    `errors`, the first `ERRORS_MAX` are told. If `is_kept` is false, an idempotent command does not store this problem
+    as its answer (`shared/store/idempotency.py`)."""
+
+    def __init__(
+        self,
+        code: str,
+        detail: str,
+        *,
+        errors: tuple[FieldError, ...] = (),
+        headers: dict[str, str] | None = None,
+        retryable: bool | None = None,
+        is_kept: bool = True,
+    ) -> None:
+        super().__init__(detail)
+        self.code = code
+        self.kind = PROBLEMS[code]
+        self.detail = detail
+        self.errors = errors[:ERRORS_MAX]
+        self.headers = headers
+        self.retryable = self.kind.retryable if retryable is None else retryable
+        self.is_kept = is_kept
+
+    def body(self, instance: str, request_id: str) -> bytes:
+        """Return the problem as JSON. `instance` is the path of the request."""
+        return msgspec.json.encode(
+            ProblemBody(
+                f"/problems/{self.code}",
+                self.kind.title,
+                self.kind.status,
+                self.detail,
+                instance,
+                self.code,
+                request_id,
+                self.retryable,
+                self.errors,
+            )
+        )
+
+
+class ProblemType(Struct, frozen=True):
+    """The answer of `GET /problems/{code}`. The `type` of each problem is such an address."""
+
+    code: str
+    title: str
+    status: int
+    retryable: bool
+
+
+def field_problem(pointer: str, code: str, message: str, *, problem: str = "invalid_body") -> Problem:
+    """Return a problem with one field of the body."""
+    return Problem(problem, message, errors=(FieldError(pointer, code, message),))
+
+
+def parameter_problem(name: str, code: str, message: str, place: Literal["query", "path"] = "query") -> Problem:
+    """Return a problem with one parameter."""
+    return Problem("invalid_parameter", message, errors=(FieldError(f"/{name}", code, message, place),))

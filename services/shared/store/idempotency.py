@@ -1,0 +1,230 @@
+"""Idempotent commands: a request that is sent twice takes effect once, and both copies get the same answer.
+
+The client names each command with an Idempotency-Key. A key counts for one caller, method and path. One transaction
+makes the change and stores the answer. It also compares that no answer was stored before. So if two copies arrive at
+the same time, one of them takes effect, and the other one is answered from the record. No copy has to be refused as
+"still running".
+
+    async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
+        ...  # read, decide, raise `Problem` to refuse
+        return Attempt(Answer(201, body, location), compare=[...], success=[...])
+
+    answer = await command.run(store, prepare)
+
+Rules:
+1. The same key with another body is refused (`idempotency_key_reused`), whatever the record holds.
+2. A refusal that depends on the store's state (no such product, not enough stock) is stored like a success. Otherwise a
+   copy of the request that is late on the network could place an order after its sender was told that it was refused. A
+   refusal that depends on the body alone comes before `run` and is not stored: the next copy gets the same one. A
+   refusal that is worth a retry (503) is not stored either.
+3. A record is kept for at least `KEPT_S`. Then it ends with its lease. Many records share a lease, because a lease for
+   each would cost the store as much as the command.
+4. If an answer has personal data (`Answer.is_personal`), it is stored encrypted. The body of the request may have some
+   as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
+5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
+   audit log (`audit_log.py`). For a command of a customer, this costs nothing.
+6. If the body of an answer can be made again from other records, a few numbers are stored instead
+   (`Answer.body_arguments`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import msgspec
+from msgspec import Raw, Struct
+
+import kvstore
+from services.shared.problems import Problem
+from services.shared.store.audit_log import NO_CHANGE, AuditLog, Change, StaffRequest
+from services.shared.store.ids import now_ms
+from services.shared.store.leases import SharedLease
+from services.shared.store.personal_data import PersonalData, personal_data
+from services.shared.store.records import encode
+
+ANSWERS: Final = b"idem/"
+KEPT_S: Final = 24 * 3600.0
+_LEASE_FILLS_S: Final = 3600.0
+# An attempt fails only if another request changed one of its few records in the milliseconds since they were read.
+_ATTEMPTS_MAX: Final = 16
+
+
+class RequestRecord(Struct, frozen=True, tag_field="v", tag=1):
+    """The record of a command: a fingerprint of the request's body, and the answer. An encrypted body is a text. Others
+    are objects."""
+
+    fingerprint: str
+    status: int
+    location: str
+    body: Raw
+    created_ms: int
+
+
+class ShortRecord(Struct, frozen=True, tag_field="v", tag=2):
+    """The record of a command whose answer is made again from `body_arguments`."""
+
+    fingerprint: str
+    status: int
+    location: str
+    body_arguments: tuple[int, ...]
+
+
+_decode: Callable[[bytes], RequestRecord | ShortRecord] = msgspec.json.Decoder(RequestRecord | ShortRecord).decode
+_encode_body = msgspec.msgpack.Encoder().encode
+
+
+class Answer(Struct, frozen=True):
+    """The answer to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
+    `is_repeated` is true if the answer comes from the record of an earlier copy. `body_arguments` has the arguments
+    with which a `MakeBody` returns the same body."""
+
+    status: int
+    body: bytes
+    location: str = ""
+    is_repeated: bool = False
+    is_personal: bool = False
+    body_arguments: tuple[int, ...] = ()
+
+
+class Attempt(Struct, frozen=True):
+    """One attempt at a command: a transaction, and the answer if it succeeds.
+
+    If a comparison fails, the store reads the ranges `reads`, and the command is prepared again with their records.
+    `refused` is called if the store refuses the transaction. It returns the problem to answer with, or None to prepare
+    the command again. `done` is called with the result of the transaction if it succeeds. `change` is for the audit
+    log, and only used for commands of staff.
+    """
+
+    answer: Answer
+    compare: Sequence[kvstore.Compare]
+    success: Sequence[kvstore.Operation]
+    reads: Sequence[kvstore.Range] = ()
+    refused: Callable[[kvstore.Refused], Problem | None] | None = None
+    done: Callable[[kvstore.TxnResult], None] | None = None
+    change: Change = NO_CHANGE
+
+
+Prepare = Callable[[Sequence[kvstore.RangeResult]], Awaitable[Attempt]]
+MakeBody = Callable[..., Awaitable[bytes]]
+
+
+class IdempotentRequest:
+    """One command of one caller. If it is refused, the problem names `path` and `request_id`. `staff` is None if a
+    customer sent it."""
+
+    __slots__ = ("_audit", "_digest", "_lease", "_path", "_personal", "_request_id", "key", "staff")
+
+    def __init__(
+        self,
+        key: bytes,
+        digest: str,
+        lease: int,
+        path: str,
+        request_id: str,
+        staff: StaffRequest | None,
+        audit: AuditLog,
+        personal: PersonalData,
+    ) -> None:
+        self.key = key
+        self.staff = staff
+        self._audit = audit
+        self._digest = digest
+        self._lease = lease
+        self._path = path
+        self._personal = personal
+        self._request_id = request_id
+
+    async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Answer:
+        """Carry the command out once, and return its answer. `prepare` is called before each attempt, with the records
+        that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`, `contended`,
+        and `invalid_token` if the session of a member of staff has ended.
+
+        If an answer may have `body_arguments`, give `make_body`."""
+        found: Sequence[kvstore.RangeResult] = ()
+        compared, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
+        if staff is not None:
+            compared.append(staff.signed_in)
+            reads.append(staff.session)
+        for _ in range(_ATTEMPTS_MAX):
+            try:
+                attempt = await prepare(found)
+            except Problem as problem:
+                return await self._refuse(store, problem, make_body)
+            success = [*attempt.success, await self._put(attempt.answer)]
+            if staff is not None:
+                success += await self._audit.puts_by(staff, attempt.change, attempt.answer.location)
+            try:
+                result = await store.txn([*compared, *attempt.compare], success, [*reads, *attempt.reads])
+            except kvstore.Refused as refusal:
+                if attempt.refused is None:
+                    raise
+                refused = attempt.refused(refusal)
+                if refused is not None:
+                    return await self._refuse(store, refused, make_body)
+                found = ()  # the next attempt must not learn old records again
+                continue
+            if result.succeeded:
+                if attempt.done is not None:
+                    attempt.done(result)
+                return attempt.answer
+            answered, *others = result.ranges
+            if staff is not None:
+                staff.check(others.pop(0))
+            found = others
+            if answered.records:
+                return await self._repeat(answered.records[0], make_body)
+        raise Problem("contended", "Other requests kept changing the same records. This one changed nothing: try again")
+
+    async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Answer:
+        """Store the problem as the answer, and raise it. If another copy was answered meanwhile, return its answer."""
+        if problem.retryable or not problem.is_kept:
+            raise problem
+        answer = Answer(problem.kind.status, problem.body(self._path, self._request_id))
+        result = await store.txn([kvstore.absent(self.key)], [await self._put(answer)], [kvstore.Range(self.key)])
+        if result.succeeded:
+            raise problem
+        return await self._repeat(result.ranges[0].records[0], make_body)
+
+    async def _put(self, answer: Answer) -> kvstore.Put:
+        record: RequestRecord | ShortRecord
+        if answer.body_arguments:
+            record = ShortRecord(await self._fingerprint(), answer.status, answer.location, answer.body_arguments)
+        else:
+            body = await self._personal.seal_json(answer.body) if answer.is_personal else answer.body
+            record = RequestRecord(await self._fingerprint(), answer.status, answer.location, Raw(body), now_ms())
+        return kvstore.Put(self.key, encode(record), lease=self._lease)
+
+    async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Answer:
+        stored = _decode(record.value)
+        if stored.fingerprint != await self._fingerprint():
+            raise Problem("idempotency_key_reused", "Use a new Idempotency-Key for another request")
+        if isinstance(stored, ShortRecord):
+            assert make_body is not None, "a key counts for one endpoint, and that one has given the arguments"
+            body = await make_body(*stored.body_arguments)
+        else:
+            body = await self._personal.open_json(bytes(stored.body))
+        return Answer(stored.status, body, stored.location, is_repeated=True)
+
+    async def _fingerprint(self) -> str:
+        return await self._personal.pseudonym(f"command {self._digest}")
+
+
+class Idempotency:
+    """Makes commands from requests, and keeps their records under leases. One per process."""
+
+    def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S, clock_s)
+        self._audit = AuditLog(store)
+        self._personal = personal_data(store)
+
+    async def new(
+        self, scope: str, body: Struct | None, path: str, request_id: str, staff: StaffRequest | None = None
+    ) -> IdempotentRequest:
+        """Return the command that `scope` names. The scope is the caller, the method and path, and the client's key. If
+        the caller has the role staff or admin, give `staff`."""
+        digest = hashlib.blake2b(_encode_body(body), digest_size=16).hexdigest()
+        key, lease = ANSWERS + scope.encode(), await self._lease.take()
+        return IdempotentRequest(key, digest, lease, path, request_id, staff, self._audit, self._personal)

@@ -1,0 +1,82 @@
+"""Recently ended sessions: their access tokens are refused, although these have not expired yet.
+
+| key | value |
+|---|---|
+| `ended-session/{milliseconds, 16 digits}/{session}` | empty. A lease deletes it when the last token has expired |
+
+The transaction that ends a session also writes this key. Every process that verifies tokens keeps a copy of the list.
+It reads the new keys every `POLL_EVERY_S`. So there is one small read every few seconds, and not one for each request.
+
+The time in a key comes from the clock of the process that ended the session. If that clock or the own one is wrong, the
+key may not look new. So each process reads the whole list once in `ALL_EVERY_S`.
+
+A process that ends a session refuses its tokens at once. All other processes refuse them within `AGE_MAX_S`. If the
+store cannot be reached for longer than that, no token is accepted. The requests would fail without the store in any
+case. If a clock is wrong by more than a minute, tokens are refused within `ALL_EVERY_S` and `AGE_MAX_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import kvstore
+from services.shared.store.ids import now_ms
+
+ENDED: Final = b"ended-session/"
+POLL_EVERY_S: Final = 5.0
+AGE_MAX_S: Final = 10.0
+ALL_EVERY_S: Final = 60.0
+# The clocks of two machines may differ by this much, and a key may be committed a little later than its time.
+_CLOCKS_DIFFER_MS: Final = 60_000
+
+
+def ended_key(session_id: str, ended_ms: int) -> bytes:
+    return b"%b%016d/%b" % (ENDED, ended_ms, session_id.encode())
+
+
+class EndedSessions:
+    """This process's copy of the list. Make one per process."""
+
+    def __init__(self, store: kvstore.Client, kept_s: float, clock_s: Callable[[], float] = time.monotonic) -> None:
+        """`kept_s` is how long after its end a session may still have tokens that have not expired."""
+        self._store = store
+        self._kept_s = kept_s
+        self._clock_s = clock_s
+        self._ended: dict[str, float] = {}  # each with the time at which it was last seen, by `clock_s`
+        self._loaded_at_s = self._loaded_all_at_s = float("-inf")
+        self._loading = asyncio.Lock()
+
+    def surely_lacks(self, session_id: str) -> bool:
+        """Return whether this session has not ended, by a copy that is still fresh."""
+        return session_id not in self._ended and self._clock_s() - self._loaded_at_s < POLL_EVERY_S
+
+    async def has(self, session_id: str) -> bool:
+        """Return whether this session has ended recently."""
+        age_s = self._clock_s() - self._loaded_at_s
+        # While one request reads the list, others use the present copy, unless it is too old.
+        if age_s >= AGE_MAX_S or (age_s >= POLL_EVERY_S and not self._loading.locked()):
+            await self._load()
+        return session_id in self._ended
+
+    def learn(self, session_ids: Iterable[str]) -> None:
+        """Add sessions that this process has just ended."""
+        self._ended.update(dict.fromkeys(session_ids, self._clock_s()))
+
+    async def _load(self) -> None:
+        async with self._loading:
+            began_s = self._clock_s()
+            if began_s - self._loaded_at_s < POLL_EVERY_S:
+                return  # another request has just read
+            reads_all = began_s - self._loaded_all_at_s >= ALL_EVERY_S
+            age_ms = 0 if reads_all else int((began_s - self._loaded_at_s) * 1000)
+            since_ms = 0 if reads_all else now_ms() - _CLOCKS_DIFFER_MS - age_ms
+            start, end = b"%b%016d" % (ENDED, since_ms), kvstore.prefix_end(ENDED)
+            async for record in self._store.scan(start, end, keys_only=True):
+                self._ended[record.key.rpartition(b"/")[2].decode()] = began_s
+            self._ended = {known: at_s for known, at_s in self._ended.items() if at_s > began_s - self._kept_s}
+            self._loaded_at_s = began_s
+            if reads_all:
+                self._loaded_all_at_s = began_s

@@ -1,0 +1,71 @@
+"""ETags. An ETag is the revision of a record, such as "17". Every change gives the record a new revision.
+
+An answer that is made from several records has all their revisions, such as "17-0-21". 0 stands for a missing record.
+
+A read with `If-None-Match` gives 304 if the client has the newest version. A write with `If-Match` checks the revision
+twice: here, and again in the transaction that writes. Otherwise, the record could change in between.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from aiohttp import web
+
+from services.shared.problems import Problem
+
+# `*`, or a list of ETags. Tags that this service never made are also allowed: they match no record.
+IF_MATCH_PATTERN: Final = r'^(\*|(W/)?"[!#-~]*"([ \t]*,[ \t]*(W/)?"[!#-~]*")*)$'
+_IF_MATCH: Final = re.compile(IF_MATCH_PATTERN.replace("$", r"\Z"))
+_TAG: Final = re.compile(r'(W/)?("[!#-~]*")')
+
+
+def etag(*revisions: int) -> str:
+    """Return the ETag of these revisions."""
+    return f'"{"-".join(map(str, revisions))}"'
+
+
+def client_has(request: web.Request, tag: str) -> bool:
+    """Return whether the client of a read says that it has the version with this ETag."""
+    known = request.headers.get("If-None-Match")
+    # For reads, RFC 9110 ignores whether a tag is weak.
+    return known is not None and (
+        known.strip() == "*" or tag in [part.strip().removeprefix("W/") for part in known.split(",")]
+    )
+
+
+def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.Response:
+    """Return `body` with its ETag, or 304 if the client has this version already."""
+    tag = etag(*revisions)
+    if client_has(request, tag):
+        response = web.Response(status=304)
+    else:
+        response = web.Response(body=body, content_type="application/json")
+    response.headers["ETag"] = tag
+    if "Authorization" not in request.headers:  # an answer to somebody who is signed in may have personal data
+        response.headers["Cache-Control"] = "private, no-cache"  # a client may keep it, but has to ask each time
+    return response
+
+
+def check_match(request: web.Request, revision: int) -> None:
+    """Check the conditions of a write against the record's `revision`; 0 means that there is no record.
+
+    `If-Match: "7"` allows the write at revision 7, `If-Match: *` if the record exists, and `If-None-Match: *` if it
+    does not. The caller has to compare the same revision again in its transaction. Raises `Problem`:
+    `precondition_failed`, or `malformed_request` for other headers."""
+    # If the header is sent several times, its values are one list.
+    if_match = ", ".join(request.headers.getall("If-Match", ())).strip() or None
+    if_none_match = request.headers.get("If-None-Match")
+    if if_match is None and if_none_match is None and "If-Match" not in request.headers:
+        return
+    if if_none_match is None and if_match is not None and _IF_MATCH.match(if_match):
+        # A weak tag never matches in a write (RFC 9110, 13.1.1).
+        tags = [tag for weak, tag in _TAG.findall(if_match) if not weak]
+        holds = revision > 0 and (if_match == "*" or etag(revision) in tags)
+    elif "If-Match" not in request.headers and if_none_match == "*":
+        holds = revision == 0
+    else:
+        raise Problem("malformed_request", 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *')
+    if not holds:
+        raise Problem("precondition_failed", "Read it again, and send your change with the new ETag")

@@ -1,0 +1,187 @@
+"""Access tokens: JWTs that are valid for ten minutes. `signing_keys.py` has the keys that sign them.
+
+Rules
+1. A token must have the expected type, algorithm, audience and issuer. The `kid` in its header only selects one of the
+   keys in the store.
+2. A token that lives longer than ours is refused, and so is one from the future. Only a thief of a key makes these.
+3. Tokens of an ended session are refused. `ended_sessions.py` says how soon.
+4. A token is verified once, and then remembered until it expires. The cache has a limit, its key is the whole token
+   with the signature, and it is cleared when the keys change.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Callable
+from enum import StrEnum
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+import jwt
+import msgspec
+from msgspec import Struct
+
+from services.shared.problems import Problem
+from services.shared.store.ids import parse_id
+from services.shared.web.ended_sessions import EndedSessions
+from services.shared.web.signing_keys import ALGORITHM, CURRENT_AGE_S, OLD_KEPT_S, SigningKeys
+
+TOKEN_TTL_S: Final = 600
+ISSUER: Final = "users"
+AUDIENCE: Final = "services"
+_TYPE: Final = "JWT"
+_CLOCK_SKEW_S: Final = 5  # how much the clocks of two machines may differ
+# A token may come from this far in the future. If the clock of the process that signs is wrong by more than the above,
+# the shop still works.
+_AHEAD_MAX_S: Final = 60
+# After this time, no process accepts a token any more, whatever its clock says.
+TOKEN_GONE_AFTER_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
+assert OLD_KEPT_S >= 2 * CURRENT_AGE_S + TOKEN_GONE_AFTER_S
+_VERIFIED_MAX: Final = 8192  # some 5 MiB. With more users in ten minutes, tokens are verified again, for 40 µs each
+_TOKEN_CHARS_MAX: Final = 4096  # our tokens have some 300
+
+
+class Role(StrEnum):
+    CUSTOMER = "customer"
+    STAFF = "staff"
+    ADMIN = "admin"
+
+
+class Caller(NamedTuple):
+    """The signed-in user who sent a request."""
+
+    user_id: int
+    role: Role
+    session_id: str = ""  # empty for a service's own token
+    good_until_s: float = math.inf  # by the clock of the process that verified the token
+
+    @property
+    def is_staff(self) -> bool:
+        return self.role is not Role.CUSTOMER
+
+
+class _Claims(Struct, frozen=True):
+    """The claims of our tokens. `iss` and `aud` have been checked. If a claim is missing or has another type, the token
+    is refused."""
+
+    iss: str
+    aud: str
+    sub: str
+    role: Role
+    iat: int
+    exp: int
+    sid: str = ""
+
+
+class Tokens:
+    """Issues and verifies access tokens. Make one per process."""
+
+    def __init__(self, keys: SigningKeys, clock_s: Callable[[], float] = time.time) -> None:
+        self._keys = keys
+        self._clock_s = clock_s
+        self.ended = EndedSessions(keys.store, TOKEN_GONE_AFTER_S)
+        self._verified: dict[str, Caller] = {}
+        self._generation = 0
+
+    async def issue(self, user_id: int, role: Role, session_id: str = "") -> str:
+        """Return a new access token."""
+        key = await self._keys.current()
+        now = int(self._clock_s())
+        claims = {
+            "iss": ISSUER,
+            "aud": AUDIENCE,
+            "sub": str(user_id),
+            "role": role.value,
+            "iat": now,
+            "exp": now + TOKEN_TTL_S,
+            "jti": secrets.token_hex(8),
+        }
+        if session_id:
+            claims["sid"] = session_id
+        return jwt.encode(claims, key.secret, algorithm=ALGORITHM, headers={"kid": key.kid})
+
+    def known(self, header: str | None) -> Caller | None:
+        """Return the user that an Authorization header names, if memory alone proves that its token is still valid.
+        Otherwise return None, and `verify` decides."""
+        caller = self._verified.get(header or "")
+        if caller is None or self._generation != self._keys.generation or self._keys.is_due:
+            return None
+        return caller if self._clock_s() < caller.good_until_s and self.ended.surely_lacks(caller.session_id) else None
+
+    async def verify(self, header: str | None) -> Caller:
+        """Return the user that an Authorization header names. Raises `Problem` with status 401."""
+        if header is None:
+            raise _refuse("authentication_required", "Send an access token: Authorization: Bearer …")
+        scheme, _, token = header.partition(" ")
+        if scheme.lower() != "bearer" or not token or not token.isascii() or len(token) > _TOKEN_CHARS_MAX:
+            raise _refuse("invalid_token", "The Authorization header holds no bearer token")
+        await self._keys.renew()
+        if self._generation != self._keys.generation:
+            self._verified.clear()
+            self._generation = self._keys.generation
+        caller = self._verified.get(header)
+        if caller is None:
+            caller = await self._verify(token)
+            if len(self._verified) >= _VERIFIED_MAX:
+                self._verified.clear()  # simpler than removing the oldest, and rarely needed
+            self._verified[header] = caller
+        elif self._clock_s() >= caller.good_until_s:
+            del self._verified[header]
+            raise _refuse("token_expired", "Refresh your session, or sign in again")
+        if caller.session_id and await self.ended.has(caller.session_id):
+            raise _refuse("invalid_token", "The session of this token has ended; sign in again")
+        return caller
+
+    async def is_still_good(self, caller: Caller) -> bool:
+        """Return whether the caller's token is still valid. A stream asks this from time to time."""
+        if self._clock_s() >= caller.good_until_s:
+            return False
+        return not (caller.session_id and await self.ended.has(caller.session_id))
+
+    async def _verify(self, token: str) -> Caller:
+        header = _header_of(token.partition(".")[0])
+        kid = header.get("kid")
+        key = await self._keys.find(kid) if isinstance(kid, str) else None
+        if key is None:
+            raise _refuse("invalid_token", "The key that signed this token is not in use")
+        try:
+            decoded = jwt.decode(
+                token,
+                key.secret,
+                algorithms=[ALGORITHM],
+                audience=AUDIENCE,
+                issuer=ISSUER,
+                # The code below checks the times, with this object's clock.
+                options={"verify_exp": False, "verify_iat": False},
+            )
+            claims = msgspec.convert(decoded, _Claims)
+        except (jwt.InvalidTokenError, msgspec.ValidationError):
+            raise _refuse("invalid_token", "The token's signature or claims are not right") from None
+        user_id = parse_id(claims.sub)
+        if user_id is None or header.get("typ") != _TYPE:
+            raise _refuse("invalid_token", "This is not an access token of a user")
+        now_s = self._clock_s()
+        if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _AHEAD_MAX_S:
+            raise _refuse("invalid_token", "The token lives too long, or comes from the future")
+        good_until_s = claims.exp + _CLOCK_SKEW_S
+        if now_s >= good_until_s:
+            raise _refuse("token_expired", "Refresh your session, or sign in again")
+        return Caller(user_id, claims.role, claims.sid, good_until_s)
+
+
+@lru_cache(maxsize=16)  # all tokens of one signing key have the same header
+def _header_of(first_part: str) -> dict[str, Any]:
+    """Return the header of a token, which nobody has verified. It is empty if it cannot be read."""
+    try:
+        return jwt.get_unverified_header(f"{first_part}..")
+    except jwt.InvalidTokenError:
+        return {}
+
+
+def _refuse(code: str, detail: str) -> Problem:
+    challenge = (
+        "Bearer" if code == "authentication_required" else f'Bearer error="invalid_token", error_description="{detail}"'
+    )
+    return Problem(code, detail, headers={"WWW-Authenticate": challenge})

@@ -1,0 +1,134 @@
+"""Endpoints for staff: see the jobs that failed, and have workers try them again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+import kvstore
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.ids import Timestamp, timestamp
+from services.shared.store.records import body_of, encode
+from services.shared.web.answers import json_response
+from services.shared.web.endpoints import Access, Call, get, post
+from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
+from services.shared.work.jobs import JOBS, PARKED, ParkedJob, given_back, parked_key, read_parked
+from services.shared.work.waiting import due, run_now, waiting
+
+JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
+Subject = Annotated[
+    str, Meta(max_length=100, pattern=r"\A[0-9A-Za-z_/-]+\Z", description="In a path, write a slash as %2F.")
+]
+
+
+class ParkedJobBody(Struct, frozen=True):
+    """A job that workers gave up. `code` says why. `subject` names the thing that the job is about. For a payment it
+    is the order and the attempt: `12-1`."""
+
+    kind: str
+    subject: str
+    code: str
+    detail: str
+    attempts: int
+    created_at: Timestamp
+    parked_at: Timestamp
+    arguments: dict[str, Any]
+
+
+class WaitingJobBody(Struct, frozen=True, rename={"attempt": "attempts"}):
+    """A job that failed and will be tried again at `due_at`. `code` says why the last attempt failed."""
+
+    kind: str
+    subject: str
+    code: str
+    attempt: int
+    created_at: Timestamp
+    due_at: Timestamp
+    arguments: dict[str, Any]
+
+
+class DueJobsBody(Struct, frozen=True):
+    """The jobs whose time has come, and that are not done yet. At most 100 are counted; `has_more` says if there are
+    more. `due_since` is the moment since which the oldest of the counted ones is due, or null."""
+
+    count: int
+    has_more: bool
+    due_since: Timestamp | None
+
+
+class WorkEndpoints:
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+
+    @get("/v1/parked-jobs", {200: Page[ParkedJobBody]}, access=Access.STAFF)
+    async def list_parked_jobs(self, call: Call, query: PageQuery) -> web.Response:
+        """List parked jobs
+
+        A parked job is background work that failed and needs a person. Ordered by kind and subject.
+        """
+        page = await page_of(self._store, PARKED, query)
+        return json_response(encode(page.showing(_body(read_parked(record)) for record in page.data)))
+
+    @post("/v1/parked-jobs/{kind}/{subject}/retry", {200: ParkedJobBody}, access=Access.STAFF, idempotent=True)
+    async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Answer:
+        """Retry a parked job
+
+        Workers do it as if it were new.
+        """
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            record = await self._store.get(parked_key(kind, subject))
+            change = given_back(record) if record is not None else None
+            if change is None:
+                raise Problem("not_found", "There is no such parked job, or this version cannot read it")
+            parked, compare, success = change
+            return Attempt(Answer(200, encode(_body(parked))), compare, success)
+
+        return await call.command.run(self._store, prepare)
+
+    @get("/v1/due-jobs", {200: DueJobsBody}, access=Access.STAFF)
+    async def count_due_jobs(self, call: Call) -> web.Response:
+        """Count the jobs that wait for a worker
+
+        Workers usually take a job within a moment. If `due_since` is long ago, no worker runs, or there are too few.
+        """
+        found, has_more = await due(self._store)
+        since = timestamp(min(max(job.due_ms, job.created_ms) for job in found)) if found else None
+        return json_response(encode(DueJobsBody(len(found), has_more, since)))
+
+    @get("/v1/waiting-jobs", {200: Page[WaitingJobBody]}, access=Access.STAFF)
+    async def list_waiting_jobs(self, call: Call, query: PageQuery) -> web.Response:
+        """List waiting jobs
+
+        A waiting job is background work that failed and will be tried again. The next one comes first. A page may have
+        fewer jobs than `limit`, or none, though more follow. `has_more` tells.
+        """
+        found = await waiting(self._store, JOBS + after_cursor(query.starting_after), query.limit)
+        cursor = cursor_of(found.last.removeprefix(JOBS)) if found.last else None
+        page = Page([body_of(WaitingJobBody, job) for job in found.jobs], cursor is not None, cursor)
+        return json_response(encode(page))
+
+    @post("/v1/waiting-jobs/{kind}/{subject}/run", {200: WaitingJobBody}, access=Access.STAFF, idempotent=True)
+    async def run_waiting_job(self, call: Call, kind: JobKind, subject: Subject) -> Answer:
+        """Try a waiting job now
+
+        If it fails again, the pause after that is as long as it would have been.
+        """
+        return await run_now(
+            self._store, call.command, kind, subject, lambda job: Answer(200, encode(body_of(WaitingJobBody, job)))
+        )
+
+
+def _body(parked: ParkedJob) -> ParkedJobBody:
+    return body_of(
+        ParkedJobBody,
+        parked.job,
+        code=parked.code,
+        detail=parked.detail,
+        attempts=parked.job.attempt + 1,
+        parked_at=timestamp(parked.parked_ms),
+    )

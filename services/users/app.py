@@ -1,0 +1,79 @@
+"""The user service over HTTP: accounts, sessions, roles. Its page `/docs` shows every endpoint.
+
+Registration tells the caller if an email is taken (409): it sends no mail, so the answer is the only place to say it.
+Signing in and asking for a new password never tell whether an account exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+
+import structlog
+from aiohttp import web
+
+import kvstore
+from services.shared.customer_keys import beside, keys_checked
+from services.shared.store.idempotency import Idempotency
+from services.shared.web.app import new_app
+from services.shared.web.endpoints import Api
+from services.shared.web.limits import Limit
+from services.shared.web.logs import AccessLog
+from services.shared.web.signing_keys import SigningKeys
+from services.shared.web.tokens import Tokens
+from services.shared.work.worker import PAUSE_S, Worker
+from services.users.api_account import AccountApi, MyAccountApi
+from services.users.api_admin import AdminApi
+from services.users.api_sessions import RecoveryApi, SessionsApi
+from services.users.erased_list import ErasedList
+from services.users.passwords import Passwords
+from services.users.service import Settings, UserService
+
+log = structlog.get_logger("services.users")
+
+
+def create_app(
+    store: kvstore.Client,
+    access_log: AccessLog | None = None,
+    limit: Limit | None = None,
+    settings: Settings | None = None,
+) -> web.Application:
+    settings = settings or Settings()
+    tokens, passwords = Tokens(SigningKeys(store)), Passwords()
+    service = UserService(store, tokens, passwords, settings)
+    api = Api("User service", "Accounts, sessions and roles.", tokens, Idempotency(store), limit, settings.allowance)
+    api.add(AccountApi(service), tag="Accounts")
+    api.add(MyAccountApi(service), tag="Your account")
+    api.add(SessionsApi(service), tag="Sessions")
+    api.add(RecoveryApi(service), tag="Recovery by mail")
+    api.add(AdminApi(service), tag="Administration")
+    app = new_app(store, api, access_log)
+
+    async def passwords_of(_: web.Application) -> AsyncIterator[None]:
+        await passwords.start()
+        yield
+        passwords.close()
+
+    async def worker_of(_: web.Application) -> AsyncIterator[None]:
+        working = asyncio.create_task(_keep_at_work(service.worker))
+        yield
+        working.cancel()
+        await asyncio.wait([working])
+
+    app.cleanup_ctx.append(partial(keys_checked, store))
+    if settings.erased_list is not None:
+        app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, settings.erased_list).run))
+    app.cleanup_ctx.append(passwords_of)
+    app.cleanup_ctx.append(worker_of)
+    return app
+
+
+async def _keep_at_work(worker: Worker) -> None:
+    """Run the worker, and start it again after an error. No request would notice that it has stopped."""
+    while True:
+        try:
+            await worker.run()
+        except Exception as error:
+            log.error("worker failed", exc_info=error)
+            await asyncio.sleep(PAUSE_S)

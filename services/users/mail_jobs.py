@@ -1,0 +1,190 @@
+"""Mails as durable jobs: a transaction writes the job, and a worker sends the mail.
+
+A job only names the kind of mail and the user. The worker draws the token, and stores its hash (`mailed/…`) before it
+sends the mail. So no record contains a token. If a worker dies or the mailer fails, the mail is sent again with a new
+token. The first token stays valid, because the first mail may have arrived.
+
+If the account was secured since somebody asked for a token (`sessions.py`), no token is mailed.
+
+Asking for a mail does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
+and the worker does nothing.
+
+Anybody can register with another person's email. So a stranger can let the shop send mails to somebody. Two rules keep
+that harmless:
+- A mail has nothing that a user has written: see `Mail`.
+- Each mailbox gets only some. Requests for further tokens are refused (`MAIL_ACCOUNT`). Further notices are dropped
+  (`MAIL_NOTICE`), because the change that they tell of has happened already.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+from msgspec import Struct
+
+import kvstore
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
+from services.shared.store.leases import SharedLease
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import write
+from services.shared.work import jobs
+from services.shared.work.jobs import Again, Job, JobRun
+from services.users.emails import email_or_none, mailbox_of
+from services.users.mailers import Mail, Mailer, send
+from services.users.records import (
+    QUEUE,
+    EmailChange,
+    MailedToken,
+    User,
+    email_change_key,
+    mailed_key,
+    secret_hash,
+    secured_key,
+    user_key,
+)
+from services.users.throttle import MAIL_NOTICE, AttemptCounter, Throttle, account_name
+
+KIND: Final = "users.mail"
+
+# Purposes of a mail.
+RESET: Final = "password-reset"
+CONFIRM_EMAIL: Final = "email-change"
+NOTICE_PASSWORD: Final = "password-changed"  # noqa: S105  # a kind of mail, not a secret
+NOTICE_EMAIL: Final = "email-changed"
+
+TOKEN_TTL_S: Final = 1800  # long enough to find the mail, and no longer
+WANTED_S: Final = 1800  # a mail that could not be sent for half an hour is dropped: nobody waits for it any more
+_LEASE_FILLS_S: Final = 1800.0
+TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
+
+log = structlog.get_logger("services.users")
+
+
+class _Text(Struct, frozen=True):
+    subject: str
+    text: str
+
+
+_TEXTS: Final = {
+    RESET: _Text(
+        "Set a new password",
+        "Hello,\n\nsomeone, probably you, asked for a new password. This code is good for 30 minutes, once:\n\n"
+        "{token}\n\nIf it was not you, do nothing: your password stays as it is.\n",
+    ),
+    CONFIRM_EMAIL: _Text(
+        "Confirm your new email address",
+        "Hello,\n\nto use this address for your account from now on, confirm it with this code within 30 "
+        "minutes:\n\n{token}\n\nIf you did not ask for this, do nothing.\n",
+    ),
+    NOTICE_PASSWORD: _Text(
+        "Your password was changed",
+        "Hello,\n\nyour password was changed, and your other devices were signed out. If it was not you, ask "
+        "for a new password now.\n",
+    ),
+    NOTICE_EMAIL: _Text(
+        "Your email address was changed",
+        "Hello,\n\nyour account uses another email address from now on. If it was not you, tell the shop.\n",
+    ),
+}
+
+
+def mail_job(purpose: str, user_id: int, to: str = "", secured: int = 0) -> kvstore.Put:
+    """Return the write of a job that sends a mail. Give `to` only if the mail goes to the account's former address,
+    encrypted by `PersonalData.seal_text`. If the mail has a token, give the present revision of `secured/{user}`."""
+    subject = f"{purpose}/{user_id}/{secrets.token_hex(8)}"
+    return jobs.put(KIND, subject, queue=QUEUE, purpose=purpose, user=user_id, to=to, secured=secured)
+
+
+def ask_for_mail(txn: kvstore.Transaction, purpose: str, user_id: int, to: str = "", secured: int = 0) -> None:
+    """Write within `txn` a job that sends a mail: see `mail_job`."""
+    write(txn, [mail_job(purpose, user_id, to, secured)])
+
+
+def split_token(token: str) -> tuple[str, str]:
+    """Split a mailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
+    user, _, secret = token.strip().partition(".")
+    return (user, secret_hash(secret)) if secret else ("", "")
+
+
+class Mailing:
+    """Sends the mails of durable jobs. Make one per process."""
+
+    def __init__(self, store: kvstore.Client, mailer: Mailer, throttle: Throttle, clock_ms: Callable[[], int]) -> None:
+        self._store = store
+        self._mailer = mailer
+        self._throttle = throttle
+        self._clock_ms = clock_ms
+        self._lease = SharedLease(store, TOKEN_TTL_S, _LEASE_FILLS_S)
+
+    async def handle(self, run: JobRun) -> None:
+        job = run.job
+        purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
+        mail = None
+        if now_ms() <= job.created_ms + WANTED_S * 1000:
+            mail = await self._mail(job)
+        # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
+        if mail is not None and (job.attempt > 0 or await self._may_send(mail)):
+            try:
+                await send(self._mailer, mail)
+            except Exception as error:  # the deployment's own code may raise anything
+                log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, exc_info=error)
+                raise Again("mailer_failed") from None
+        await run.finish()
+
+    async def _may_send(self, mail: Mail) -> bool:
+        """Count a notice, and return whether the mailbox may still get it."""
+        if mail.kind not in (NOTICE_PASSWORD, NOTICE_EMAIL):
+            return True
+        try:
+            counter = AttemptCounter(MAIL_NOTICE, await account_name(self._store, mailbox_of(mail.to)))
+            await self._throttle.count_attempt("mail_throttled", [counter])
+        except Problem:
+            log.warning("a notice was dropped, because its mailbox has got too many", kind=mail.kind, mail=mail.id)
+            return False
+        return True
+
+    async def _mail(self, job: Job) -> Mail | None:
+        """Return the mail, or None if there is nothing to send."""
+        personal, purpose, user_id = personal_data(self._store), job.arguments["purpose"], int(job.arguments["user"])
+        record = await self._store.get(user_key(user_id))
+        user = await personal.decode(User, record.value) if record is not None else None
+        if user is None or not user.email or (user.is_blocked and purpose == RESET):
+            return None
+        to = await personal.open_text(job.arguments["to"])
+        token, to = "", to or user.email
+        if purpose == CONFIRM_EMAIL:
+            waiting = await self._store.get(email_change_key(user_id))
+            if waiting is None:
+                return None
+            to = (await personal.decode(EmailChange, waiting.value)).email
+        address = email_or_none(to)
+        if address is None:
+            # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
+            log.error("the account's email is not valid, so no mail is sent", kind=purpose, user=user_id)
+            return None
+        if purpose in (RESET, CONFIRM_EMAIL):
+            token = await self._draw(purpose, user, to, job.arguments["secured"])
+            if not token:
+                return None
+        text = _TEXTS[purpose]
+        return Mail(job.subject, purpose, address, token, text.subject, text.text.format(token=token))
+
+    async def _draw(self, purpose: str, user: User, to: str, secured: int) -> str:
+        """Draw a new token, and store its hash. Returns an empty text if the account was erased or secured
+        meanwhile."""
+        secret, now = secrets.token_urlsafe(32), self._clock_ms()
+        mailed = MailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
+        key = mailed_key(user.id, secret_hash(secret))
+        lease, value = await self._lease.take(), await personal_data(self._store).encode(mailed, user.id)
+        result = await self._store.txn(
+            compare=[
+                kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),
+                kvstore.unchanged(secured_key(user.id), secured),
+            ],
+            success=[kvstore.Put(key, value, lease=lease)],
+        )
+        return f"{user.id}.{secret}" if result.succeeded else ""

@@ -1,0 +1,290 @@
+"""People write emails, names, phone numbers, addresses, currencies, SKUs and search terms in ways that
+programmers do not expect."""
+
+from __future__ import annotations
+
+import pytest
+
+import kvstore
+from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.currencies import amount_text
+from services.orders.catalogue.indexes import product_operations
+from services.orders.catalogue.records import Product
+from services.orders.catalogue.search import ProductSearch, ProductsQuery
+from services.shared.problems import Problem
+from services.shared.web.tokens import Role
+from services.users.email_index import email_key
+from services.users.emails import checked_email, index_name, normalise_email
+from services.users.records import User, encode, user_key
+from services.users.throttle import MAIL_ACCOUNT
+from tests.services.helpers.shop import PASSWORD, Shop, problem
+
+# --- emails -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "email",
+    [
+        "x<victim@example.com>",
+        "=?utf-8?q?victim?=@example.com",  # Python's `email` package turns this into victim@example.com
+        "Ada <ada@example.com>",
+        "ada(the first)@example.com",
+        '"ada"@example.com',
+        "ada@example.com, bob@example.com",
+        "ada@example.com\r\nBcc: bob@example.com",
+        "a\u200bda@example.com",
+        "ada@exa\u00admple.com",
+        "ada@[127.0.0.1]",
+        "ada@localhost",
+        "ada@example..com",
+        ".ada@example.com",
+        "x" * 65 + "@example.com",
+    ],
+)
+def test_a_text_that_is_not_exactly_an_email_is_refused(email: str) -> None:
+    with pytest.raises(Problem) as refused:
+        checked_email(email)
+    assert refused.value.errors[0].pointer == "/email"
+
+
+@pytest.mark.parametrize(
+    ("typed", "stored"),
+    [
+        (" Ada.Lovelace@Example.com ", "Ada.Lovelace@Example.com"),
+        ("o'brien+shop@example.com", "o'brien+shop@example.com"),
+        ("ada＠ｅｘａｍｐｌｅ．com", "ada@example.com"),
+        ("ada@xn--bcher-kva.example", "ada@bücher.example"),
+        ("用户@例子.example", "用户@例子.example"),
+        ("ada@office.local", "ada@office.local"),
+    ],
+)
+def test_an_email_is_stored_in_the_form_used_for_mails(typed: str, stored: str) -> None:
+    assert checked_email(typed) == stored
+    assert index_name(typed) == normalise_email(stored)
+    assert checked_email(stored) == stored
+
+
+async def test_an_email_never_leads_to_another_mailbox_than_the_checked_one(shop: Shop) -> None:
+    body = {"email": "x<victim@example.com>", "password": PASSWORD, "name": "Ada", "age": 36}
+    refused = await problem(await shop.users.post("/v1/users", json=body), 422, "invalid_body")
+    assert refused["errors"][0]["pointer"] == "/email"
+    # Such an address is never given to a mailer.
+    old = User(7, str(body["email"]), "Ada", 36, Role.CUSTOMER, "", 1)
+    index = await email_key(shop.store, old.email)
+    await shop.store.txn(success=[kvstore.Put(user_key(7), encode(old)), kvstore.Put(index, b"7")])
+    assert (await shop.users.post("/v1/password-resets", json={"email": old.email})).status == 202
+    ada = await shop.register()
+    assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
+    assert (await shop.outbox.next("password-reset")).to == ada.email
+    assert shop.outbox.mails == []
+
+
+async def test_one_mailbox_has_one_account_however_its_domain_is_written(shop: Shop) -> None:
+    body = {"email": "ada@bücher.example", "password": PASSWORD, "name": "Ada", "age": 36}
+    assert (await shop.users.post("/v1/users", json=body)).status == 201
+    as_browsers_send_it = {**body, "email": "ADA@xn--bcher-kva.example"}
+    await problem(await shop.users.post("/v1/users", json=as_browsers_send_it), 409, "email_taken")
+    assert (await shop.sign_in("ADA@xn--bcher-kva.example")).id
+
+
+async def test_mails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
+    people = [await shop.register() for _ in range(MAIL_ACCOUNT.free + 2)]
+    for ask, headers in (("/v1/password-resets", {}), ("/v1/users/me/email", None)):
+        statuses = []
+        for number, person in enumerate(people):
+            body = {"email": f"victim+{number}@example.com"} | ({} if headers is not None else {"password": PASSWORD})
+            statuses.append((await shop.users.post(ask, json=body, headers=headers or person.headers)).status)
+        assert statuses == [202] * (MAIL_ACCOUNT.free + 1) + [429]
+
+
+@pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])
+async def test_names_of_people_are_stored_unchanged(shop: Shop, name: str) -> None:
+    person = await shop.register()
+    headers = {**person.headers, "If-Match": "*"}
+    answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers=headers)
+    assert (answer.status, (await answer.json())["name"]) == (200, name)
+
+
+@pytest.mark.parametrize("name", ["\u200b", "\u3164", "\u2800 \ufeff", "\u3000"])
+async def test_an_invisible_name_is_refused(shop: Shop, name: str) -> None:
+    ghost = await shop.customer()
+    answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers={**ghost.headers, "If-Match": "*"})
+    await problem(answer, 422, "invalid_body")
+
+
+# --- addresses --------------------------------------------------------------------------------------------------------
+
+
+def address(**fields: str) -> AddressInput:
+    return AddressInput(**{"name": "Ada", "line1": "The old mill", "city": "Bray", "country": "IE", **fields})
+
+
+@pytest.mark.parametrize(
+    ("country", "typed", "stored"),
+    [
+        ("US", "(212) 555-0100", "+1 212-555-0100"),
+        ("US", "212.555.0100 ext. 12", "+1 212-555-0100 ext. 12"),
+        ("GB", "+44 (0)20 7946 0018", "+44 20 7946 0018"),
+        ("DE", "030/123456", "+49 30 123456"),
+        ("FR", "00 49 30 123456", "+49 30 123456"),
+        ("JP", "０３-１２３４-５６７８", "+81 3-1234-5678"),
+        ("XK", "044 123 456", "+383 44 123 456"),
+        ("DE", " ", ""),
+    ],
+)
+def test_a_phone_number_can_be_written_as_usual_in_its_country(country: str, typed: str, stored: str) -> None:
+    assert checked_address(address(country=country, phone=typed)).phone == stored
+
+
+@pytest.mark.parametrize("phone", ["call me", "12", "+999 1234567", "555-0100 or 555-0101 or 555-0102"])
+def test_an_invalid_phone_number_is_refused_with_advice(phone: str) -> None:
+    with pytest.raises(Problem, match="For another country, begin with") as refused:
+        checked_address(address(country="US", phone=phone), "/ship_to")
+    assert refused.value.errors[0].pointer == "/ship_to/phone"
+
+
+@pytest.mark.parametrize(("country", "phone"), [("US", "555-0100"), ("GB", "7946 0018")])
+def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: str) -> None:
+    with pytest.raises(Problem, match="lacks its area code"):
+        checked_address(address(country=country, phone=phone))
+
+
+def test_an_address_needs_no_postcode_and_no_house_number() -> None:
+    assert checked_address(address()) == address()
+    japanese = address(country="JP", postal_code="〒１００-０００１")
+    assert checked_address(japanese).postal_code == "100-0001"
+
+
+@pytest.mark.parametrize("dash", "\u2010\u2011\u2013\u2212\u30fc\uff70")
+def test_a_postal_code_may_have_any_dash(dash: str) -> None:
+    assert checked_address(address(country="JP", postal_code=f"100{dash}0001")).postal_code == "100-0001"
+
+
+# --- currencies -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("currency", ["ZZZ", "XXX", "DEM", "BTC", "XAU"])
+async def test_a_currency_that_nobody_can_pay_with_is_refused(shop: Shop, currency: str) -> None:
+    body = {"name": "A cup", "price": 100, "currency": currency}
+    answer = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
+    assert (await problem(answer, 422, "invalid_body"))["errors"][0]["pointer"] == "/currency"
+
+
+async def test_a_product_keeps_a_currency_that_has_ended(shop: Shop) -> None:
+    old = Product("cup", "A cup", 100, "DEM", 1, created_ms=1)
+    await shop.store.txn(success=product_operations(old, None))
+    body = {"name": "A cup", "price": 100, "currency": "DEM", "is_active": False}
+    answer = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
+    assert answer.status == 200
+
+
+def test_amounts_are_written_with_the_minor_units_of_their_currency() -> None:
+    assert [amount_text(1250, currency) for currency in ("EUR", "JPY", "KWD", "OLD")] == [
+        "12.50 EUR", "1250 JPY", "1.250 KWD", "1250 minor units of OLD",
+    ]  # fmt: skip
+    assert amount_text(5, "EUR") == "0.05 EUR"
+
+
+# --- searching --------------------------------------------------------------------------------------------------------
+
+NAMES = (
+    "Łóżko dębowe", "Smørrebrød", "Levi's 501", "L'Oréal", "T-Shirt", "Müsli", "IŞIK lamba", "Straße", "Đồng hồ",
+    "蓝色杯子", "無線イヤホン", "カップ", "무선이어폰", "เสื้อยืดสีขาว", "हिन्दी किताब", "كِتَاب أزرق", "می‌خواهم",
+    "Ёлка большая", "ΟΔΟΣ", "ספר כחול", "ＷＩＤＥ screen", "가죽 지갑 세트", "アップル・ウォッチ", "Nokia 手机壳",
+    "ג׳ינס", "Col·lecció", "Ål", "कॉफ़ी", "Wi–Fi", "Kaffee™Gold",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("typed", "name"),
+    [
+        ("lozko", "Łóżko dębowe"),
+        ("łóżko DEB", "Łóżko dębowe"),
+        ("smorrebrod", "Smørrebrød"),
+        ("smoerrebroed", "Smørrebrød"),
+        ("levis", "Levi's 501"),
+        ("levi’s", "Levi's 501"),
+        ("levi 501", "Levi's 501"),
+        ("loreal", "L'Oréal"),
+        ("oréal", "L'Oréal"),
+        ("tshirt", "T-Shirt"),
+        ("t-shirt", "T-Shirt"),
+        ("musli", "Müsli"),
+        ("muesli", "Müsli"),
+        ("isik", "IŞIK lamba"),
+        ("ışık", "IŞIK lamba"),
+        ("STRASSE", "Straße"),
+        ("dong ho", "Đồng hồ"),
+        ("杯子", "蓝色杯子"),
+        ("イヤホン", "無線イヤホン"),
+        ("いやほん", "無線イヤホン"),
+        ("ｶｯﾌﾟ", "カップ"),
+        ("이어폰", "무선이어폰"),
+        ("สีขาว", "เสื้อยืดสีขาว"),
+        ("हिन्दी", "हिन्दी किताब"),
+        ("हि", "हिन्दी किताब"),
+        ("كتاب", "كِتَاب أزرق"),
+        ("ازرق", "كِتَاب أزرق"),
+        ("میخواهم", "می‌خواهم"),
+        ("елка", "Ёлка большая"),
+        ("οδός", "ΟΔΟΣ"),
+        ("סֵפֶר", "ספר כחול"),
+        ("wide", "ＷＩＤＥ screen"),
+        ("가죽지갑", "가죽 지갑 세트"),
+        ("지갑 세트", "가죽 지갑 세트"),
+        ("アップルウォッチ", "アップル・ウォッチ"),
+        ("nokia手机", "Nokia 手机壳"),
+        ("ג'ינס", "ג׳ינס"),
+        ("colleccio", "Col·lecció"),
+        ("col·lecció", "Col·lecció"),
+        ("aal", "Ål"),
+        ("कॉफी", "कॉफ़ी"),
+        ("कॉफ़ी", "कॉफ़ी"),
+        ("wifi", "Wi–Fi"),
+        ("gold", "Kaffee™Gold"),
+    ],
+)
+async def test_a_search_finds_names_as_people_type_them(store: kvstore.Client, typed: str, name: str) -> None:
+    for number, each in enumerate(NAMES):
+        await store.txn(success=product_operations(Product(f"p{number}", each, 1, "EUR", 1, created_ms=1), None))
+    page = await ProductSearch(store).page(ProductsQuery(q=typed), is_staff=False)
+    assert [one.name for one in page.data] == [name]
+
+
+# --- SKUs -------------------------------------------------------------------------------------------------------------
+
+
+async def test_capitals_in_a_sku_make_no_difference(shop: Shop) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    await shop.stock(staff, "Mug-1", 5)
+    await shop.stock(staff, "MUG-1", 5)  # another five of the same product
+    assert (await shop.on_hand("Mug-1"), await shop.on_hand("MUG-1")) == (10, 0)
+    shown = await (await shop.orders.get("/v1/products/mug-1")).json()
+    assert (shown["sku"], shown["name"]) == ("Mug-1", "A MUG-1")
+    assert (await (await shop.orders.get("/v1/products/mUG-1/stock")).json())["sku"] == "Mug-1"
+    order = await (await shop.order(ada, {"mug-1": 1, "MUG-1": 2, "Mug-1": 3})).json()
+    assert [(line["sku"], line["quantity"]) for line in order["lines"]] == [("Mug-1", 6)]
+    found = await (await shop.orders.get("/v1/orders", params={"sku": "mug-1"}, headers=ada.headers)).json()
+    assert [one["id"] for one in found["data"]] == [order["id"]]
+    short = await problem(await shop.order(ada, {"mug-1": 9}), 409, "insufficient_stock")
+    assert short["errors"][0]["pointer"] == "/lines/0/quantity"
+
+    cart = await (await shop.orders.post("/v1/carts", headers=ada.once())).json()
+    for sku in ("mug-1", "MUG-1"):
+        path = f"/v1/carts/{cart['id']}/lines/{sku}"
+        filled = await (await shop.orders.put(path, json={"quantity": 2}, headers=ada.headers)).json()
+        assert [(line["sku"], line["quantity"]) for line in filled["lines"]] == [("Mug-1", 2)]
+    emptied = await shop.orders.delete(f"/v1/carts/{cart['id']}/lines/muG-1", headers=ada.headers)
+    assert (await emptied.json())["lines"] == []
+
+
+@pytest.mark.parametrize("sku", ["blue%20mug", "blue%2Fmug", "m%C3%BCg", "-mug", "x" * 65])
+async def test_an_invalid_sku_is_refused_with_the_rule(shop: Shop, sku: str) -> None:
+    staff = await shop.staff()
+    body = {"name": "A cup", "price": 100, "currency": "EUR"}
+    answer = await shop.orders.put(f"/v1/products/{sku}", json=body, headers=staff.headers)
+    refused = await problem(answer, 400, "invalid_parameter")
+    assert refused["errors"][0]["pointer"] == "/sku"
+    missing = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
+    for detail in (refused["detail"], missing["detail"]):
+        assert "letters (A to Z), digits, dots, hyphens and underscores" in detail

@@ -1,0 +1,50 @@
+"""Runs the parts of the shop in this process as `python -m services access` lets them run: each with its own rights.
+
+So if a program lacks a right, the test that needs it fails with `access_denied`. The test's own client is the one of
+the embedded store, and may do everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import cast
+from weakref import WeakKeyDictionary
+
+import kvstore
+from kvstore.client.url import Credentials
+from kvstore.embedded import EmbeddedClient, EmbeddedConnector
+from services.tools.rights import RIGHTS
+
+_SECRET = "a secret that only these tests have".replace(" ", "-")
+_PROGRAMS = ("users", "orders", "worker", "pages")
+_clients: WeakKeyDictionary[kvstore.Client, dict[str, kvstore.Client]] = WeakKeyDictionary()
+
+
+@asynccontextmanager
+async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
+    """Give each program an access key of the embedded store. `as_program` finds the clients that use them."""
+    made = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
+    await asyncio.gather(  # these are one log entry
+        store.access_add("admin", admin=True),
+        *(
+            store.access_add(name, read=[*RIGHTS[name].read], write=[*RIGHTS[name].write], secret=_SECRET)
+            for name in _PROGRAMS
+        ),
+    )
+    _clients[store] = made
+    try:
+        yield store
+    finally:
+        await asyncio.gather(*(client.close() for client in made.values()))
+
+
+def as_program(store: kvstore.Client, name: str) -> kvstore.Client:
+    """Return the client of one of `_PROGRAMS`. If the store has no access keys, return `store`."""
+    return _clients[store][name] if store in _clients else store
+
+
+def _client(store: EmbeddedClient, name: str) -> kvstore.Client:
+    connector = EmbeddedConnector(store._connector_here.node)
+    return kvstore.Client(("embedded",), connector=connector, credentials=Credentials(name, _SECRET))

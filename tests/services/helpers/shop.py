@@ -1,0 +1,255 @@
+"""Both services in this process on one embedded store, with helpers to call them."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import itertools
+import socket
+import uuid
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import msgspec
+from aiohttp import ClientResponse, web
+from aiohttp.test_utils import TestClient, TestServer
+
+import kvstore
+from services.orders.app import Settings as OrdersSettings
+from services.orders.app import create_app as create_orders
+from services.shared.store.ids import now_ms
+from services.shared.store.sessions import session_key
+from services.shared.web.client_addresses import PROXIES, Proxies
+from services.shared.web.limits import Allowance
+from services.shared.web.logs import AccessLog
+from services.shared.web.signing_keys import SigningKeys
+from services.shared.web.tokens import Role, Tokens
+from services.users.accounts import move_role
+from services.users.app import create_app as create_users
+from services.users.credentials import read_user, write_user
+from services.users.erased_list import ErasedList
+from services.users.mailers import Mail
+from services.users.passwords import Passwords
+from services.users.service import Settings, UserService
+from tests.patience import PATIENCE_S
+from tests.services.helpers.programs import as_program
+
+PASSWORD = "correct horse battery staple"
+_numbers = itertools.count(1)
+
+
+@dataclass(frozen=True, slots=True)
+class Person:
+    id: int
+    email: str
+    token: str
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self.token}"}
+
+    def once(self, key: str | None = None) -> dict[str, str]:
+        """Return headers with an Idempotency-Key, which is new unless one is given."""
+        return {**self.headers, "Idempotency-Key": key or uuid.uuid4().hex}
+
+
+class Clock:
+    """The user service's clock: the real time plus `ahead_s`. Stop it if a slow machine could change the result."""
+
+    def __init__(self) -> None:
+        self.ahead_s = 0.0
+        self._stopped_ms: int | None = None
+
+    def stop(self) -> None:
+        self._stopped_ms = now_ms()
+
+    def now_ms(self) -> int:
+        return (now_ms() if self._stopped_ms is None else self._stopped_ms) + int(self.ahead_s * 1000)
+
+
+class Outbox:
+    """A mailer that keeps its mails."""
+
+    def __init__(self) -> None:
+        self.mails: list[Mail] = []
+        self.failures = 0
+        self._came = asyncio.Event()
+
+    async def send(self, mail: Mail) -> None:
+        if self.failures > 0:
+            self.failures -= 1
+            raise OSError("the mail server is down")
+        self.mails.append(mail)
+        self._came.set()
+
+    async def next(self, kind: str) -> Mail:
+        """Wait for a mail of this kind, remove the first one, and return it."""
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                for mail in self.mails:
+                    if mail.kind == kind:
+                        self.mails.remove(mail)
+                        return mail
+                self._came.clear()
+                await self._came.wait()
+
+
+def _server(app: web.Application, listener: socket.socket | None) -> TestServer:
+    """A server on `listener`, a socket that is bound already. Without it, on any free port."""
+    return TestServer(app, socket_factory=lambda *_: listener) if listener is not None else TestServer(app)
+
+
+class Shop:
+    """Both services, each with its own access key if the store has them (`programs.py`).
+
+    `customer`, `staff` and `admin` return people with tokens but without accounts. That is enough for orders, and saves
+    the time for hashing a password. `register` creates a real account. Staff also have a session, because their
+    requests need one."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        *,
+        with_users: bool = True,
+        orders_settings: OrdersSettings | None = None,
+        orders_socket: socket.socket | None = None,
+        allowance: Allowance | None = None,
+    ) -> None:
+        """`allowance` is that of the user service."""
+        self.store = store
+        self.users_store, self.orders_store = as_program(store, "users"), as_program(store, "orders")
+        self._with_users = with_users
+        self.clock, self.outbox = Clock(), Outbox()
+        self._access_lines = io.BytesIO()
+        self._access_log = AccessLog("tests", self._access_lines)
+        settings = Settings(mailer=self.outbox, allowance=allowance, clock_ms=self.clock.now_ms)
+        users = create_users(self.users_store, self._access_log, settings=settings)
+        users[PROXIES] = Proxies(["127.0.0.1"])  # so that tests can choose the address of a client
+        self.users: TestClient[Any, Any] = TestClient(TestServer(users))
+        orders = create_orders(self.orders_store, self._access_log, settings=orders_settings)
+        self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
+        self._tokens = Tokens(SigningKeys(store))
+
+    async def __aenter__(self) -> Shop:
+        async with AsyncExitStack() as unless_started:
+            unless_started.push_async_exit(self)
+            if self._with_users:
+                await self.users.start_server()
+            await self.orders.start_server()
+            unless_started.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.users.close()
+        await self.orders.close()
+        self._access_log.flush()
+
+    def access_log(self) -> bytes:
+        """Return the lines of the access log so far, of both services."""
+        self._access_log.flush()
+        return self._access_lines.getvalue()
+
+    async def customer(self) -> Person:
+        return await self._person(Role.CUSTOMER)
+
+    async def staff(self) -> Person:
+        return await self._person(Role.STAFF)
+
+    async def admin(self) -> Person:
+        return await self._person(Role.ADMIN)
+
+    async def _person(self, role: Role) -> Person:
+        number = next(_numbers)
+        session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
+        if session:
+            await self.store.put(session_key(number, session), b"{}")
+        return Person(number, f"{role}{number}@example.com", await self._tokens.issue(number, role, session))
+
+    async def register(self, role: Role = Role.CUSTOMER) -> Person:
+        """Return a new, signed-in user with an account. Another role than customer is given as
+        an operator would do it."""
+        email = f"customer{next(_numbers)}@example.com"
+        body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
+        answer = await self.users.post("/v1/users", json=body)
+        assert answer.status == 201, await answer.text()
+        if role is not Role.CUSTOMER:
+            await self.trust((await answer.json())["id"], role)
+        return await self.sign_in(email)
+
+    async def trust(self, user_id: int, role: Role = Role.CUSTOMER) -> None:
+        """Confirm the email of an account, and give it a role, as an operator would do it."""
+
+        async def body(txn: kvstore.Transaction) -> None:
+            user = await move_role(txn, (await read_user(self.store, txn, user_id)).user, role)
+            await write_user(self.store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+
+        await self.store.run_transaction(body)
+
+    async def sign_in(self, email: str, password: str = PASSWORD) -> Person:
+        answer = await self.users.post("/v1/sessions", json={"email": email, "password": password})
+        assert answer.status == 201, await answer.text()
+        session = await answer.json()
+        return Person(session["user_id"], email, session["access_token"])
+
+    async def stock(self, staff: Person, sku: str, quantity: int, price: int = 1250, currency: str = "EUR") -> None:
+        product = {"name": f"A {sku}", "price": price, "currency": currency}
+        answer = await self.orders.put(f"/v1/products/{sku}", json=product, headers=staff.headers)
+        assert answer.status in (200, 201), await answer.text()
+        if quantity:
+            body = {"delta": quantity, "reason": "received"}
+            answer = await self.orders.post(f"/v1/products/{sku}/stock", json=body, headers=staff.once())
+            assert answer.status == 201, await answer.text()
+
+    async def order(
+        self, buyer: Person, lines: dict[str, int], key: str | None = None, ship_to: dict[str, str] | None = None
+    ) -> ClientResponse:
+        body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
+        if ship_to is not None:
+            body["ship_to"] = ship_to
+        return await self.orders.post("/v1/orders", json=body, headers=buyer.once(key))
+
+    async def on_hand(self, sku: str) -> int:
+        return await self._number(f"stock/{sku}/on_hand")
+
+    async def reserved(self, sku: str) -> int:
+        return await self._number(f"stock/{sku}/reserved")
+
+    async def _number(self, key: str) -> int:
+        record = await self.store.get(key.encode())
+        return 0 if record is None else int(record.value)
+
+
+async def compare_erased(store: kvstore.Client, listed: Path) -> None:
+    """Compare the store with the list of erased accounts, as the user service does regularly."""
+    with closing(Passwords()) as passwords:
+        service = UserService(store, Tokens(SigningKeys(store)), passwords, Settings())
+        await ErasedList(store, service.erasure, listed).compare()
+
+
+def plain_headers(answer: ClientResponse) -> dict[str, str]:
+    """Return the headers without those that differ in every answer."""
+    return {name: value for name, value in answer.headers.items() if name.lower() not in ("x-request-id", "date")}
+
+
+async def problem(answer: ClientResponse, status: int, code: str) -> dict[str, Any]:
+    """Check that `answer` is this problem. Return its body."""
+    body = await answer.text()
+    assert answer.status == status, body
+    assert answer.content_type == "application/problem+json", body
+    found: dict[str, Any] = await answer.json(content_type=None)
+    assert found["code"] == code, body
+    assert found["status"] == status
+    assert found["type"] == f"/problems/{code}"
+    assert found["title"]
+    assert found["detail"]
+    assert found["instance"] == answer.url.path
+    assert found["request_id"]
+    assert isinstance(found["retryable"], bool)
+    assert isinstance(found["errors"], list)
+    assert all(error["code"] and error["message"] and isinstance(error["pointer"], str) for error in found["errors"])
+    return found

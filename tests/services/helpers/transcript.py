@@ -1,0 +1,60 @@
+"""Transcripts: a test writes down each action and all its effects, and a file in `transcripts/` has the right text.
+
+    > cancel 'too late'
+      order: state='cancelled' cancel_reason='too late'
+
+So no field, event or error code can change unnoticed. If you change one on purpose, run the test with
+`WRITE_TRANSCRIPTS=1`, and read `git diff`.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from services.shared.problems import Problem
+
+_FOLDER = Path(__file__).with_name("transcripts")
+
+
+class Transcript:
+    def __init__(self) -> None:
+        self._lines: list[str] = []
+
+    def title(self, text: str) -> None:
+        self._lines += ["", f"# {text}"]
+
+    def action(self, *words: object) -> None:
+        self._lines.append(_line(">", *words))
+
+    def effect(self, *words: object) -> None:
+        self._lines.append(_line(" ", *words))
+
+    def refusal(self, problem: Problem) -> None:
+        assert all(error.message for error in problem.errors)
+        errors = [f"[{error.pointer} {error.code}]" for error in problem.errors]
+        self.effect("refused:", problem.code, *errors, repr(problem.detail), problem.headers or "")
+
+    def check(self, name: str) -> None:
+        """Compare the transcript with the file of this name."""
+        file, text = _FOLDER / f"{name}.txt", "\n".join(self._lines).strip() + "\n"
+        if os.environ.get("WRITE_TRANSCRIPTS"):
+            file.write_text(text)
+        for number, (found, right) in enumerate(zip(text.split("\n"), file.read_text().split("\n"), strict=True), 1):
+            assert found == right, f"{file.name}:{number}\n- {right}\n+ {found}"
+
+
+def changed_fields(before: dict[str, Any], after: dict[str, Any]) -> str:
+    """Return the fields that have a new value, as `name=value`. New fields that are 0 or empty are left out."""
+    return " ".join(
+        f"{name}={msgspec.to_builtins(value)!r}"
+        for name, value in after.items()
+        if (value != before[name] if name in before else value or value is None)
+    )
+
+
+def _line(*words: object) -> str:
+    return " ".join(filter(None, map(str, words)))

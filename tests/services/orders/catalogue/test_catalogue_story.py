@@ -1,0 +1,77 @@
+"""All that staff and customers see when stock changes or an order is refused. `transcripts/` has the expected text."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.orders.catalogue import catalogue
+from services.orders.checkout import placement
+from services.shared.store import idempotency
+from services.shared.store.audit_log import AUDIT, outline_entry
+from tests.services.helpers.shop import Shop
+from tests.services.helpers.transcript import Transcript
+
+
+async def test_refusals_name_their_field_and_change_no_stock(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalogue, "STOCK_MAX", 9)
+    monkeypatch.setattr(catalogue, "_CACHED_MAX", 3)
+    monkeypatch.setattr(placement, "TOTAL_MAX", 30)
+    story = Transcript()
+    async with Shop(store, with_users=False) as shop:
+        staff = await shop.staff()
+
+        async def send(method: str, path: str, **body: Any) -> Any:
+            story.action(method, path, body or "")
+            answer = await shop.orders.request(method, f"/v1/{path}", json=body or None, headers=staff.once())
+            found = await answer.json(content_type=None)
+            names = ("code", "detail", "sku", "delta", "reason", "state", "total", "on_hand", "reserved", "allocated")
+            story.effect(answer.status, {name: found[name] for name in names if name in found})
+            for error in found.get("errors", ()):
+                story.effect(repr(error["pointer"]), error["code"], repr(error["message"]))
+            return found
+
+        async def order(lines: dict[str, int], **more: Any) -> Any:
+            items = [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]
+            return await send("POST", "orders", lines=items, **more)
+
+        story.title("Products and their stock")
+        await send("PUT", "products/cup", name="A cup", price=10, currency="ABC")
+        await send("PUT", "products/cup", name="A cup", price=10, currency="EUR")
+        await send("PUT", "products/tea", name="A sample", price=0, currency="EUR")
+        await send("PUT", "products/hat", name="A hat", price=1, currency="USD", customer_limit=2)
+        await send("PUT", "products/old", name="A fax", price=1, currency="EUR", is_active=False)
+        await send("PUT", "products/CUP", name="A cup", price=10, currency="EUR", description="Blue")
+        for sku, delta in (("cup", 9), ("CUP", 1), ("Cup", -10), ("TEA", 2), ("Hat", -1), ("pot", 1)):
+            await send("POST", f"products/{sku}/stock", delta=delta, reason="counted")
+
+        story.title("Orders that are refused")
+        await send("POST", "orders", expected_total=1)
+        await order({"cup": 1}, cart_version=1)
+        await order({"cup": 1}, ship_to={"name": "Ada", "line1": "1 Yard", "city": "London", "country": "QQ"})
+        await order({"cup": 1}, expected_total=9)
+        await order({"cup": 1}, expected_currency="USD")
+        await send("POST", "orders", lines=[{"sku": "cup", "quantity": 1, "name": "A mug"}])
+        for other in ({"pot": 1, "pan": 1}, {"old": 1}, {"hat": 1}, {"tea": 3}, {"CUP": 3}):
+            await order({"cup": 1, **other})
+        await order({"hat": 3})
+        await order({"tea": 3})
+
+        story.title("The last free samples, and the largest total")
+        placed = [await order({"tea": 2}), await order({"cup": 3})]
+        for sku in ("tea", "cup"):
+            await send("GET", f"products/{sku}/stock")
+        targets = {outline_entry(record.value).target async for record in store.scan(prefix=AUDIT)}
+        products = {f"products/{sku}" for sku in ("cup", "tea", "hat", "old")}  # not as staff have typed them
+        assert targets == products | {f"orders/{one['id']}" for one in placed}
+
+        story.title("Other requests win every race")
+        monkeypatch.setattr(idempotency, "_ATTEMPTS_MAX", 0)
+        monkeypatch.setattr(catalogue, "PUT_ATTEMPTS", 0)
+        await order({"cup": 1})
+        await send("PUT", "products/cup", name="A cup", price=11, currency="EUR")
+    story.check("catalogue")

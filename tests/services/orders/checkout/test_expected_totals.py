@@ -1,0 +1,157 @@
+"""An order has the total, currency and products that the customer saw. Also, a cart can be ordered again if
+its order was never paid."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.orders.app import Settings
+from services.orders.checkout.carts import CARTS_MAX
+from services.orders.order import cancellation_rules
+from services.orders.order.order_store import OrderStore
+from tests.services.helpers.shop import Person, Shop, problem
+
+
+async def put_product(shop: Shop, staff: Person, **fields: Any) -> None:
+    product = {"name": "A mug", "price": 1500, "currency": "EUR", **fields}
+    answer = await shop.orders.put("/v1/products/mug", json=product, headers=staff.headers)
+    assert answer.status in (200, 201), await answer.text()
+
+
+async def cart_with(shop: Shop, buyer: Person, quantity: int = 1) -> dict[str, Any]:
+    cart = await (await shop.orders.post("/v1/carts", headers=buyer.once())).json()
+    return await put_line(shop, buyer, cart["id"], quantity)
+
+
+async def put_line(shop: Shop, buyer: Person, cart_id: int, quantity: int = 1) -> dict[str, Any]:
+    path = f"/v1/carts/{cart_id}/lines/mug"
+    answer = await shop.orders.put(path, json={"quantity": quantity}, headers=buyer.headers)
+    assert answer.status == 200, await answer.text()
+    cart: dict[str, Any] = await answer.json()
+    return cart
+
+
+async def place(shop: Shop, buyer: Person, **body: Any) -> Any:
+    return await shop.orders.post("/v1/orders", json=body, headers=buyer.once())
+
+
+def seen(cart: dict[str, Any]) -> dict[str, Any]:
+    return {"cart_id": cart["id"], "cart_version": cart["version"], "expected_total": cart["total"]}
+
+
+@pytest.mark.parametrize(
+    ("change", "status", "code"),
+    [
+        ({"currency": "KWD"}, 422, "mixed_currencies"),
+        ({"name": "A photograph of a mug"}, 409, "product_changed"),
+        ({"price": 1501}, 409, "total_changed"),
+    ],
+)
+async def test_an_order_is_refused_if_a_product_in_the_cart_has_changed(
+    shop: Shop, change: dict[str, Any], status: int, code: str
+) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    await shop.stock(staff, "mug", 5)
+    await put_product(shop, staff)
+    cart = await cart_with(shop, ada)
+    assert (cart["total"], cart["currency"], cart["can_be_ordered"]) == (1500, "EUR", True)
+    await put_product(shop, staff, **change)
+    await problem(await place(shop, ada, **seen(cart)), status, code)
+    assert await shop.reserved("mug") == 0
+
+    now = await (await shop.orders.get(f"/v1/carts/{cart['id']}", headers=ada.headers)).json()
+    assert now["can_be_ordered"] is (code == "total_changed")
+    assert now["lines"][0]["problem"] == (None if code == "total_changed" else code)
+    # After seeing the change, the customer still wants it.
+    again = await put_line(shop, ada, cart["id"])
+    assert again["can_be_ordered"] is True
+    assert (await place(shop, ada, **seen(again))).status == 201
+
+
+async def test_an_order_is_refused_if_the_sku_is_now_another_product(shop: Shop) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    await shop.stock(staff, "mug", 5)
+    await put_product(shop, staff)
+    cart = await cart_with(shop, ada)
+    await shop.store.delete(b"product/mug")  # only an operator can do that
+    await problem(await place(shop, ada, **seen(cart)), 422, "unknown_product")
+    await put_product(shop, staff, name="A voucher")
+    await problem(await place(shop, ada, **seen(cart)), 409, "product_changed")
+
+
+async def test_an_order_without_a_cart_has_the_total_that_the_customer_saw(shop: Shop) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    await shop.stock(staff, "mug", 5)
+    await put_product(shop, staff, currency="KWD")
+    line = {"sku": "mug", "quantity": 1}
+    shown = {"expected_total": 1500, "expected_currency": "EUR"}
+    refused = await problem(await place(shop, ada, lines=[line], **shown), 409, "total_changed")
+    assert (refused["detail"], refused["errors"][0]["pointer"]) == ("The total is 1.500 KWD now", "/expected_currency")
+    refused = await problem(await place(shop, ada, lines=[{**line, "name": "A vase"}]), 409, "product_changed")
+    assert refused["errors"][0]["pointer"] == "/lines/0/sku"
+    shown["expected_currency"] = "KWD"
+    assert (await place(shop, ada, lines=[{**line, "name": "A mug"}], **shown)).status == 201
+
+
+# --- again ------------------------------------------------------------------------------------------------------------
+
+
+async def end(shop: Shop, buyer: Person, order: dict[str, Any], how: str) -> None:
+    if how == "cancelled":
+        path = f"/v1/orders/{order['id']}/cancel"
+        answer = await shop.orders.post(path, json={"reason": "not now"}, headers=buyer.once())
+        assert (await answer.json())["state"] == how
+    else:
+        await OrderStore(shop.store).apply(order["id"], cancellation_rules.expire)
+
+
+@pytest.mark.parametrize("how", ["cancelled", "expired"])
+async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kvstore.Client, how: str) -> None:
+    settings = Settings(pay_within_s=0.0 if how == "expired" else 600.0)
+    async with Shop(store, with_users=False, orders_settings=settings) as shop:
+        staff, ada = await shop.staff(), await shop.customer()
+        await shop.stock(staff, "mug", 5)
+        await put_product(shop, staff)
+        cart = await cart_with(shop, ada, 2)
+        first = await (await place(shop, ada, **seen(cart))).json()
+        path = f"/v1/carts/{cart['id']}"
+        await problem(await place(shop, ada, **seen(cart)), 409, "cart_ordered")
+        await problem(await shop.orders.delete(path, headers=ada.headers), 409, "cart_ordered")
+        await end(shop, ada, first, how)
+
+        listed = (await (await shop.orders.get("/v1/carts", headers=ada.headers)).json())["data"]
+        shown = await (await shop.orders.get(path, headers=ada.headers)).json()
+        for one in (*listed, shown):
+            assert (one["state"], one["order_id"]) == ("active", None)
+        assert shown["can_be_ordered"] is True
+        # This also works for a client that does not know about the first order. Prices are checked again.
+        await put_product(shop, staff, price=1600)
+        await problem(await place(shop, ada, **seen(cart)), 409, "total_changed")
+        second = await (await place(shop, ada, **{**seen(cart), "expected_total": 3200})).json()
+        assert (second["total"], second["cart_id"]) == (3200, cart["id"])
+        assert second["id"] != first["id"]
+        assert await shop.reserved("mug") == 2
+        await problem(await place(shop, ada, cart_id=cart["id"]), 409, "cart_ordered")
+        # And again, from a page that has been open all the time.
+        await end(shop, ada, second, how)
+        third = await (await place(shop, ada, **{**seen(cart), "expected_total": 3200})).json()
+        assert (third["total"], third["cart_id"]) == (3200, cart["id"])
+
+
+async def test_a_reactivated_cart_can_be_changed_and_counts_again(shop: Shop) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    await shop.stock(staff, "mug", 5)
+    cart = await cart_with(shop, ada)
+    order = await (await place(shop, ada, cart_id=cart["id"])).json()
+    await end(shop, ada, order, "cancelled")
+    others = [await cart_with(shop, ada) for _ in range(CARTS_MAX)]
+    path = f"/v1/carts/{cart['id']}/lines/mug"
+    await problem(await shop.orders.put(path, json={"quantity": 3}, headers=ada.headers), 409, "too_many_carts")
+    assert (await shop.orders.delete(f"/v1/carts/{others[0]['id']}", headers=ada.headers)).status == 204
+    changed = await put_line(shop, ada, cart["id"], 3)
+    assert (changed["state"], changed["order_id"], changed["lines"][0]["quantity"]) == ("active", None, 3)
+    assert changed["version"] > cart["version"] + 1
+    await problem(await place(shop, ada, cart_id=cart["id"], cart_version=cart["version"]), 409, "cart_changed")

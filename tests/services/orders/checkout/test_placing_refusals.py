@@ -1,0 +1,33 @@
+"""Orders without goods, or with goods from two sources, are refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.services.helpers.shop import Shop, problem
+
+LINES = [{"sku": "cup", "quantity": 1}]
+
+
+@pytest.mark.parametrize(
+    ("body", "pointer"),
+    [
+        ({}, ""),
+        ({"lines": LINES, "cart_id": 7}, ""),
+        ({"lines": LINES, "cart_version": 1}, "/cart_version"),
+    ],
+)
+async def test_an_order_names_either_lines_or_a_cart(shop: Shop, body: dict[str, Any], pointer: str) -> None:
+    buyer = await shop.customer()
+    found = await problem(await shop.orders.post("/v1/orders", json=body, headers=buyer.once()), 422, "invalid_body")
+    assert [error["pointer"] for error in found["errors"]] == [pointer]
+
+
+async def test_an_empty_cart_cannot_be_ordered(shop: Shop) -> None:
+    buyer = await shop.customer()
+    cart = await (await shop.orders.post("/v1/carts", headers=buyer.once())).json()
+    answer = await shop.orders.post("/v1/orders", json={"cart_id": cart["id"]}, headers=buyer.once())
+    found = await problem(answer, 409, "cart_empty")
+    assert [error["pointer"] for error in found["errors"]] == ["/cart_id"]

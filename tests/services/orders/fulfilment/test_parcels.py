@@ -1,0 +1,192 @@
+"""Parcels that get lost or come back. Their goods are shipped again or refunded."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import problem
+
+
+def goods(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
+    return [{"sku": sku, "quantity": quantity}]
+
+
+async def shipped(paid: PaidShop, ordered: int = 2) -> tuple[dict[str, Any], str]:
+    """Return a paid order of cups whose only parcel is on its way, and its path."""
+    order = await paid.placed({"cup": ordered})
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    path = f"/v1/orders/{order['id']}"
+    await ship(paid, path, ordered)
+    return order, path
+
+
+async def ship(paid: PaidShop, path: str, quantity: int) -> dict[str, Any]:
+    return await paid.did(paid.staff, f"{path}/shipments", parcel(quantity))
+
+
+def parcel(quantity: int) -> dict[str, Any]:
+    return {"lines": goods(quantity), "carrier": "Post", "tracking": "P"}
+
+
+async def test_a_lost_parcel_is_shipped_again(paid: PaidShop) -> None:
+    order, path = await shipped(paid)
+    assert await paid.stock_of("cup") == (8, 0, 0)
+    lost = await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "nobody has seen it"})
+    assert (lost["state"], lost["reason"], lost["restocked"]) == ("lost", "nobody has seen it", [])
+    found = await paid.get(path)
+    assert (found["state"], found["fulfilment_status"], found["lines"][0]["shipped"]) == ("confirmed", "none", 0)
+    assert await paid.stock_of("cup") == (8, 0, 0)  # lost pieces are not sold again
+    await ship(paid, path, 2)
+    assert await paid.stock_of("cup") == (6, 0, 0)
+    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.becomes(order, state="completed", fulfilment_status="delivered", refunded=0)
+    assert [type_ for type_ in await paid.types_of(order) if type_.startswith("shipment.")] == [
+        "shipment.shipped", "shipment.lost", "shipment.shipped", "shipment.delivered",
+    ]  # fmt: skip
+
+
+async def test_a_lost_parcel_is_refunded_if_there_is_no_more_stock(paid: PaidShop) -> None:
+    order, path = await shipped(paid)
+    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": -7, "reason": "broken"})
+    told = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 409, "insufficient_stock")
+    assert "2 pieces of cup" in told["detail"]
+    assert (await paid.get(path))["lines"][0]["shipped"] == 0
+    await ship(paid, path, 1)
+    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})
+    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.becomes(order, state="completed", refunded=1250)
+    assert await paid.stock_of("cup") == (0, 0, 0)
+
+
+async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid: PaidShop) -> None:
+    order, path = await shipped(paid)
+    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "I do not wait any longer"})
+    await paid.becomes(order, state="cancelled", payment_status="refunded")
+    assert await paid.stock_of("cup") == (8, 0, 0)
+
+
+async def test_a_parcel_that_came_back_is_sent_to_another_address(paid: PaidShop) -> None:
+    order, path = await shipped(paid, 3)
+    corrected = {**ADDRESS, "line1": "11 Street"}
+    await problem(await paid.say(paid.buyer, f"{path}/ship-to", corrected), 409, "order_state")
+    back = {"reason": "no such house; one cup is broken", "restocked": goods(2)}
+    taken = await paid.did(paid.staff, f"{path}/shipments/1/take-back", back)
+    assert (taken["state"], taken["restocked"]) == ("returned_to_sender", goods(2))
+    assert await paid.stock_of("cup") == (7, 0, 2)  # two cups are kept for this order
+    await paid.did(paid.buyer, f"{path}/ship-to", corrected)
+    await ship(paid, path, 3)
+    assert await paid.stock_of("cup") == (6, 0, 0)  # the third cup is taken from the shelf
+    await problem(await paid.say(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
+    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.becomes(order, state="completed", refunded=0)
+
+
+async def test_a_piece_that_is_missing_from_a_parcel_is_shipped_again(paid: PaidShop) -> None:
+    order, path = await shipped(paid, 3)
+    missing = {"reason": "the box was open", "lines": goods(1)}
+    for wrong, pointer in ((goods(4), "/lines/0/quantity"), (goods(1, "pot"), "/lines/0/sku")):
+        refused = await paid.say(paid.staff, f"{path}/shipments/1/lose", {**missing, "lines": wrong})
+        assert (await problem(refused, 422, "not_in_order"))["errors"][0]["pointer"] == pointer
+    found = await paid.did(paid.staff, f"{path}/shipments/1/lose", missing)
+    assert (found["state"], found["missing"]) == ("shipped", goods(1))
+    found = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    assert (found["state"], found["reason"]) == ("delivered", "the box was open")
+    line = (await paid.get(path))["lines"][0]
+    assert (line["shipped"], line["delivered"]) == (2, 2)
+    await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 422, "not_in_order")
+    await ship(paid, path, 1)
+    assert await paid.stock_of("cup") == (6, 0, 0)
+    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.becomes(order, state="completed", refunded=0)
+
+
+async def test_a_lost_parcel_that_arrives_after_all(paid: PaidShop) -> None:
+    order, path = await shipped(paid)
+    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    found = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    assert (found["state"], found["reason"]) == ("delivered", None)
+    await paid.becomes(order, state="completed")
+    assert await paid.stock_of("cup") == (8, 0, 0)
+
+
+async def test_a_lost_parcel_that_arrives_beside_its_replacement(paid: PaidShop) -> None:
+    order, path = await shipped(paid)
+    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await ship(paid, path, 2)
+    told = await problem(await paid.say(paid.staff, f"{path}/shipments/1/deliver"), 409, "order_state")
+    assert "take" in told["detail"]
+    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.becomes(order, state="completed")
+    await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": goods(2)})
+    assert await paid.stock_of("cup") == (8, 0, 0)
+    found = await paid.get(path)
+    assert (found["state"], found["refunded"], found["lines"][0]["delivered"]) == ("completed", 0, 2)
+
+
+async def test_nothing_of_a_lost_parcel_can_be_returned(paid: PaidShop) -> None:
+    _, path = await shipped(paid)
+    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    asked = {"lines": goods(1), "reason": "too blue"}
+    await problem(await paid.say(paid.buyer, f"{path}/returns", asked), 422, "not_in_order")
+
+
+async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> None:
+    order, path = await shipped(paid)
+    lost, delivered = await asyncio.gather(
+        paid.say(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"}),
+        paid.say(paid.staff, f"{path}/shipments/1/deliver"),
+    )
+    # If it was lost first, it has arrived after all. If it was delivered first, it cannot be lost any more.
+    assert delivered.status == 200
+    assert lost.status in (200, 409)
+    await paid.becomes(order, state="completed")
+    assert await paid.stock_of("cup") == (8, 0, 0)
+
+
+@pytest.mark.parametrize("ending", ["lose", "take-back"])
+async def test_a_delivered_or_closed_shipment_cannot_end_again(paid: PaidShop, ending: str) -> None:
+    _, path = await shipped(paid)
+    await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": goods(2)})
+    await ship(paid, path, 2)
+    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    for number in (1, 2):
+        await problem(
+            await paid.say(paid.staff, f"{path}/shipments/{number}/{ending}", {"reason": "late"}), 409, "order_state"
+        )
+    await problem(await paid.say(paid.staff, f"{path}/shipments/3/{ending}", {"reason": "late"}), 404, "not_found")
+    await problem(await paid.say(paid.buyer, f"{path}/shipments/2/{ending}", {"reason": "late"}), 403, "forbidden")
+
+
+@pytest.mark.parametrize("capture", ["automatic", "manual"])
+async def test_a_free_sample_is_shipped_even_if_the_paid_line_is_cancelled(paid: PaidShop, capture: str) -> None:
+    await paid.shop.stock(paid.staff, "sample", 3, price=0)
+    order = await paid.placed({"cup": 1, "sample": 1})
+    await paid.paid(order, capture=capture)
+    await paid.becomes(order, state="confirmed", payment_status="paid" if capture == "automatic" else "authorised")
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "broken"})
+    # Staff who pack paid and refunded orders find it.
+    await paid.becomes(order, payment_status="refunded" if capture == "automatic" else "paid")
+    sample = {"lines": goods(1, "sample"), "carrier": "Post", "tracking": "P"}
+    await paid.did(paid.staff, f"{path}/shipments", sample)
+    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.becomes(order, state="completed")
+
+
+async def test_an_order_that_was_refunded_as_goodwill_is_shipped(paid: PaidShop) -> None:
+    order = await paid.placed({"cup": 2})
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.staff, f"{path}/refunds", {"reason": "we are sorry", "goodwill": True})
+    await paid.becomes(order, payment_status="refunded")
+    await ship(paid, path, 2)
+    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.becomes(order, state="completed", refunded=2500)

@@ -1,0 +1,76 @@
+"""The first answer and the first event of an order are not stored. Clients cannot tell."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from services.orders.order.records import decode_order, order_key
+from services.shared.store.records import encode
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import Shop
+
+CUPS = {"lines": [{"sku": "cup", "quantity": 2}]}
+
+
+@pytest.mark.parametrize("price", [0, 1250])
+async def test_a_copy_gets_the_first_answer_after_the_order_has_changed(shop: Shop, price: int) -> None:
+    buyer = await shop.customer()
+    await shop.stock(await shop.staff(), "cup", 100, price=price)
+    once = buyer.once()
+    first = await shop.orders.post("/v1/orders", json=CUPS, headers=once)
+    path, key = first.headers["Location"], order_key((await first.json())["id"])
+    assert await (await shop.orders.get(path, headers=buyer.headers)).read() == await first.read()
+    assert (await shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=buyer.once())).status == 200
+    (record,) = (await shop.store.range(key)).records
+    await shop.store.put(key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=1)))
+    copy = await shop.orders.post("/v1/orders", json=CUPS, headers=once)
+    assert (copy.status, copy.headers["Location"], await copy.read()) == (201, path, await first.read())
+
+
+async def test_the_first_event_comes_once(paid: PaidShop) -> None:
+    order = await paid.placed()
+    path = f"/v1/orders/{order['id']}"
+    (first,) = (await paid.get(f"{path}/events"))["data"]
+    assert first == {"seq": 1, "type": "order.pending_payment", "at": order["created_at"], "data": {}, "actor": None}
+    await paid.shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=paid.buyer.once())
+    for limit in (1, 2, 3):
+        pages = [await paid.get(f"{path}/events?limit={limit}")]
+        while pages[-1]["has_more"]:
+            pages.append(await paid.get(f"{path}/events?limit={limit}&starting_after={pages[-1]['next_cursor']}"))
+        assert [event["seq"] for page in pages for event in page["data"]] == [3, 2, 1]
+        assert all(page["data"] for page in pages)
+    for last, expected in (("0", [1, 2, 3]), ("1", [2, 3])):
+        headers = {**paid.buyer.headers, "Last-Event-ID": last}
+        async with paid.shop.orders.get(f"{path}/events/stream", headers=headers) as answer:
+            lines = (await answer.content.readuntil(b"id: 3\n")).splitlines()
+        assert [int(line[4:]) for line in lines if line.startswith(b"id: ")] == expected
+
+
+async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
+    """docs/performance.md has this figure. Each node keeps these bytes."""
+    order = await paid.placed()
+    (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
+    written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
+    size_bytes = sum(len(one.key) + len(one.value) for one in written)
+    print(f"{len(written)} records, {size_bytes} bytes")
+    assert len(written) == 8
+    assert size_bytes < 1300
+
+
+async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
+    """docs/performance.md has this figure. Records under a lease are left out, because they end after a day."""
+
+    async def size_after_an_order() -> int:
+        order = await paid.placed({"cup": 2})
+        await paid.paid(order)
+        await paid.becomes(order, payment_status="paid")
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"})
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
+        await paid.becomes(order, state="completed")
+        return sum([len(one.key) + len(one.value) async for one in paid.shop.store.scan(b"", b"") if not one.lease])
+
+    before = await size_after_an_order()
+    size_bytes = await size_after_an_order() - before
+    print(f"a completed order keeps {size_bytes} bytes")
+    assert size_bytes < 6000

@@ -1,0 +1,154 @@
+"""A customer tries another card during a payment. The first payment is given up, and only the second one is charged."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import aiohttp
+import pytest
+
+from services.orders.payments.provider import ProviderRefused, Result, Void
+from services.orders.payments.sandbox import SandboxProvider
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
+from tests.services.helpers.shop import problem
+
+
+async def _is_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
+    await paid.becomes(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
+
+    async def nothing_is_held() -> bool:
+        return all(one.captured or one.is_voided or not one.authorised for one in await paid.charges())
+
+    await until(nothing_is_held, PATIENCE_S, "nothing is held any more", poll_s=0.02)
+    assert sum(one.captured for one in await paid.charges()) == 2500
+    report = await audit(paid.shop.store, paid.books)
+    assert report.is_clean, report.violations
+
+
+async def _at_the_bank(paid: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
+    await paid.paid(order, "tok_requires_action")
+    return await paid.payment_becomes(order, "requires_action")
+
+
+async def _approve(paid: PaidShop, payment: dict[str, Any]) -> None:
+    async with paid.session.post(payment["action_url"], data={"decision": "approve"}, allow_redirects=False) as yes:
+        assert yes.status < 400, await yes.text()
+
+
+async def test_a_customer_who_closes_the_banks_window_can_use_another_card(paid: PaidShop) -> None:
+    order = await paid.placed()
+    await _at_the_bank(paid, order)
+    second = await paid.paid(order)
+    assert (second["attempt"], second["state"]) == (2, "created")
+    await _is_paid_once(paid, order)
+    assert (await paid.get(f"/v1/orders/{order['id']}/payments/1"))["state"] == "voided"
+
+
+async def test_a_customer_who_tries_several_cards_pays_with_the_last(paid: PaidShop) -> None:
+    order = await paid.placed()
+    await _at_the_bank(paid, order)
+    for token in ("tok_requires_action", "tok_ok"):
+        await paid.paid(order, token)
+    await _is_paid_once(paid, order)
+    payments = await paid.get(f"/v1/orders/{order['id']}/payments")
+    assert [payment["state"] for payment in payments][-1] == "captured"
+
+
+@pytest.mark.parametrize(
+    "token", ["tok_pending", "tok_timeout_after", "tok_timeout_before", "tok_acts_late", "tok_error_after", "tok_slow"]
+)
+async def test_a_card_that_is_still_being_charged_gives_way_to_another(paid: PaidShop, token: str) -> None:
+    order = await paid.placed()
+    await paid.paid(order, token)
+    answer = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    assert answer.status in (201, 409), await answer.text()  # 409 if the first was quicker
+    await _is_paid_once(paid, order)
+
+
+async def test_a_page_that_is_sent_twice_charges_once(paid: PaidShop) -> None:
+    order = await paid.placed()
+    await paid.stop_workers()
+    await paid.paid(order)
+    again = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    await problem(again, 409, "payment_in_progress")
+    paid._working = [paid.start_worker()]
+    await _is_paid_once(paid, order)
+
+
+async def test_the_bank_accepts_a_card_just_when_another_one_is_tried(paid: PaidShop) -> None:
+    for _ in range(5):
+        order = await paid.placed({"cup": 1})
+        payment = await _at_the_bank(paid, order)
+        answer, _ = await asyncio.gather(
+            paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}), _approve(paid, payment)
+        )
+        assert answer.status in (201, 409), await answer.text()
+        await paid.becomes(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
+    assert sum(one.captured for one in await paid.charges()) == 5 * 1250
+    report = await audit(paid.shop.store, paid.books)
+    assert report.is_clean, report.violations
+
+
+async def test_if_the_first_card_was_charged_the_second_one_is_not(paid: PaidShop) -> None:
+    """The provider has captured the first payment, so it cannot be voided any more."""
+    order = await paid.placed()
+    payment = await _at_the_bank(paid, order)
+    await paid.stop_workers()
+    await _approve(paid, payment)
+    (charge,) = await paid.charges()
+    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "by-hand"}
+    url = paid.psp.make_url(f"/v1/charges/{charge.id}/captures")
+    async with paid.session.post(url, json={"amount": 2500, "currency": "EUR"}, headers=headers) as taken:
+        assert taken.status == 201, await taken.text()
+    await paid.paid(order)
+    paid._working = [paid.start_worker()]
+    await _is_paid_once(paid, order)
+    first, second = await paid.get(f"/v1/orders/{order['id']}/payments")
+    assert (first["state"], second["state"], second["failure"]) == ("captured", "failed", "withdrawn")
+    assert len(await paid.charges()) == 1
+
+
+class _Stubborn(SandboxProvider):
+    """Refuses to void a charge for the first request key that asks."""
+
+    async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
+        if request.key.endswith(":void"):
+            raise ProviderRefused("not_now", "ask again tomorrow")
+        return await super().void(request, traceparent=traceparent)
+
+
+async def test_a_second_card_waits_until_the_first_payment_is_given_up(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    async with aiohttp.ClientSession() as session:
+        paid.provider = _Stubborn(session, str(paid.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
+        paid._working = [paid.start_worker()]
+        order = await paid.placed()
+        payment = await _at_the_bank(paid, order)
+        await paid.paid(order)
+
+        async def parked() -> bool:
+            return bool((await paid.get("/v1/parked-jobs", paid.staff))["data"])
+
+        await until(parked, PATIENCE_S, "a parked job", poll_s=0.02)
+        (job,) = (await paid.get("/v1/parked-jobs", paid.staff))["data"]
+        assert (job["code"], job["subject"]) == ("void_refused", f"{order['id']}-1")
+        assert (await paid.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"
+        await _approve(paid, payment)
+        await paid.did(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        await _is_paid_once(paid, order)
+        await paid.stop_workers()
+
+
+async def test_cancelling_an_order_also_ends_a_waiting_payment(paid: PaidShop) -> None:
+    order = await paid.placed()
+    await _at_the_bank(paid, order)
+    await paid.paid(order)
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    await paid.becomes(order, state="cancelled")
+    assert all(one.captured == one.refunded for one in await paid.charges())
+    assert await paid.stock_of("cup") == (10, 0, 0)

@@ -1,0 +1,352 @@
+"""The services notice money that moves at the provider without a request of theirs: refunds and voids at its desk,
+chargebacks, expired holds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import kvstore
+from services.orders.payments import reconciliation_rounds
+from services.orders.payments.provider import DeclineCode, Declined, Result, Succeeded
+from services.orders.payments.sandbox import SandboxProvider
+from services.shared.work import jobs
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
+from tests.services.helpers.shop import problem
+
+SHIPMENT = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
+
+
+async def _at_the_desk(paid: PaidShop, what: str, body: dict[str, Any] | None = None, at: str = "v1") -> None:
+    """Somebody moves the money of the newest charge, with a request key that is not ours."""
+    charge = (await paid.charges())[-1]
+    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"desk-{what}-{charge.id}"}
+    url = paid.psp.make_url(f"/{at}/charges/{charge.id}/{what}")
+    async with paid.session.post(url, json=body or {}, headers=headers) as answer:
+        assert answer.status in (200, 201), await answer.text()
+
+
+async def _needs_attention(paid: PaidShop, order: dict[str, Any], code: str) -> None:
+    async def does() -> bool:
+        details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
+        return code in details["attention_codes"]
+
+    await until(does, PATIENCE_S, f"the order needs attention: {code}", poll_s=0.02)
+
+
+async def _auditor_agrees(paid: PaidShop) -> None:
+    report = await audit(paid.shop.store, paid.books)
+    assert report.is_clean, report.violations
+
+
+async def _paid(paid: PaidShop, token: str = "tok_ok", **more: str) -> dict[str, Any]:
+    order = await paid.placed()
+    await paid.paid(order, token, **more)
+    return await paid.becomes(order, payment_status="authorised" if more else "paid")
+
+
+@pytest.mark.parametrize("amount", [2500, 700])
+async def test_a_refund_at_the_provider_is_noticed_and_the_order_is_not_shipped(paid: PaidShop, amount: int) -> None:
+    order = await _paid(paid)
+    path = f"/v1/orders/{order['id']}"
+    await _at_the_desk(paid, "refunds", {"amount": amount, "currency": "EUR"})
+    await _needs_attention(paid, order, "refunded_at_provider")
+    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
+    (refund,) = await paid.get(f"{path}/refunds")
+    assert (refund["state"], refund["amount"], refund["origin"]) == ("succeeded", amount, "provider")
+    await _auditor_agrees(paid)
+    await paid.did(paid.staff, f"{path}/attended")
+    answer = await paid.say(paid.staff, f"{path}/shipments", SHIPMENT)
+    assert answer.status == (409 if amount == 2500 else 201), await answer.text()
+
+
+async def test_an_order_that_was_refunded_at_the_provider_can_be_cancelled(paid: PaidShop) -> None:
+    order = await _paid(paid)
+    await _at_the_desk(paid, "refunds", {"amount": 700, "currency": "EUR"})
+    await _needs_attention(paid, order, "refunded_at_provider")
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled", refunded=2500)
+    (charge,) = await paid.charges()
+    assert charge.refunded == 2500
+    await _auditor_agrees(paid)
+
+
+@pytest.mark.parametrize("amount", [2500, 700])
+async def test_a_refund_that_was_already_made_at_the_provider_counts(paid: PaidShop, amount: int) -> None:
+    """The customer cancels, but somebody at the provider has already refunded the money, or a part of it."""
+    order = await _paid(paid)
+    await paid.stop_workers()
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await _at_the_desk(paid, "refunds", {"amount": amount, "currency": "EUR"})
+    paid._working = [paid.start_worker()]
+    await paid.becomes(order, state="cancelled", refunded=2500)
+    await _auditor_agrees(paid)
+
+
+@pytest.mark.parametrize("is_won", [True, False])
+async def test_a_chargeback_is_noticed_and_so_is_its_end(paid: PaidShop, is_won: bool) -> None:
+    order = await _paid(paid)
+    path = f"/v1/orders/{order['id']}"
+    await _at_the_desk(paid, "chargeback", at="control")
+    await _needs_attention(paid, order, "charged_back")
+    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
+    await _auditor_agrees(paid)
+    await _at_the_desk(paid, "chargeback/end", {"won": is_won}, at="control")
+    if is_won:
+        await _needs_attention(paid, order, "money_came_back")
+        await paid.did(paid.staff, f"{path}/attended")
+        await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
+    else:
+        await paid.did(paid.staff, f"{path}/attended")
+        await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
+        await paid.did(paid.staff, f"{path}/cancel", {"reason": "charged back"})
+        await paid.becomes(order, state="cancelled")
+    await _auditor_agrees(paid)
+
+
+async def test_a_chargeback_that_is_won_after_the_order_was_cancelled_goes_to_the_customer(paid: PaidShop) -> None:
+    order = await _paid(paid)
+    await _at_the_desk(paid, "chargeback", at="control")
+    await _needs_attention(paid, order, "charged_back")
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled")
+    await _at_the_desk(paid, "chargeback/end", {"won": True}, at="control")
+    await _needs_attention(paid, order, "money_came_back")
+    await paid.becomes(order, refunded=2500)
+    (charge,) = await paid.charges()
+    assert (charge.refunded, charge.charged_back) == (2500, 0)
+    await _auditor_agrees(paid)
+
+
+async def test_the_auditor_accepts_a_chargeback_after_a_refund_by_transfer(paid: PaidShop) -> None:
+    order = await _paid(paid, "tok_refund_fails")
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    await _needs_attention(paid, order, "refund_failed")
+    await paid.did(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "by transfer"})
+    await paid.becomes(order, state="cancelled")
+    await _at_the_desk(paid, "chargeback", at="control")
+    await _needs_attention(paid, order, "given_twice")
+    await _auditor_agrees(paid)
+    await _at_the_desk(paid, "chargeback/end", {"won": True}, at="control")
+    await _needs_attention(paid, order, "money_came_back")
+    await _auditor_agrees(paid)
+
+
+async def test_a_refund_and_a_chargeback_count_as_paid_back_twice(paid: PaidShop) -> None:
+    """In the past, such a charge was called impossible, so nobody learned of it."""
+    order = await _paid(paid)
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "broken", "amount": 700})
+    await paid.becomes(order, refunded=700, payment_status="partially_refunded")
+    await _at_the_desk(paid, "chargeback", {"amount": 2500}, at="control")
+    await _needs_attention(paid, order, "given_twice")
+    await paid.becomes(order, refunded=2500)
+    await _auditor_agrees(paid)
+    await _at_the_desk(paid, "chargeback/end", {"won": True}, at="control")
+    await _needs_attention(paid, order, "money_came_back")
+    await paid.becomes(order, refunded=700)
+    await _auditor_agrees(paid)
+
+
+async def test_a_capture_made_at_the_provider_counts(paid: PaidShop) -> None:
+    order = await _paid(paid, capture="manual")
+    await _at_the_desk(paid, "captures", {"amount": 1000, "currency": "EUR"})
+    await paid.becomes(order, payment_status="partially_paid", captured=1000)
+    await _auditor_agrees(paid)
+
+
+@pytest.mark.parametrize("how", ["lapse", "void", "capture of what has lapsed"])
+async def test_a_hold_that_is_gone_lets_the_customer_pay_again(paid: PaidShop, how: str) -> None:
+    order = await _paid(paid, capture="manual")
+    path = f"/v1/orders/{order['id']}"
+    if how == "void":
+        await _at_the_desk(paid, "void")
+    elif how == "lapse":
+        await _at_the_desk(paid, "lapse", at="control")
+    else:
+        await paid.stop_workers()
+        await _at_the_desk(paid, "lapse", at="control")
+        await paid.did(paid.staff, f"{path}/payments/1/capture", {})
+        paid._working = [paid.start_worker()]
+    found = await paid.becomes(order, state="pending_payment", payment_status="none")
+    assert found["expires_at"] > order["created_at"]
+    await _needs_attention(paid, order, "hold_lost")
+    assert await paid.stock_of("cup") == (8, 2, 0)
+    first = await paid.get(f"{path}/payments/1")
+    assert (first["state"], first["failure"]) == ("voided", "hold_lost")
+    await _auditor_agrees(paid)
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed", payment_status="paid")
+    assert await paid.stock_of("cup") == (8, 0, 2)
+    await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
+    await _auditor_agrees(paid)
+
+
+class _SaysDeclined(SandboxProvider):
+    """Some providers answer this for a charge whose hold has expired."""
+
+    async def find(self, key: str, *, traceparent: str | None = None) -> Result | None:
+        found = await super().find(key, traceparent=traceparent)
+        if isinstance(found, Succeeded) and found.charge.is_voided:
+            return Declined(DeclineCode.VOIDED, "expired", found.charge.id)
+        return found
+
+
+async def test_a_hold_that_the_provider_reports_as_declined_has_ended(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    url = str(paid.psp.make_url(""))
+    paid.provider = _SaysDeclined(paid.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
+    paid._working = [paid.start_worker()]
+    order = await _paid(paid, capture="manual")
+    await _at_the_desk(paid, "lapse", at="control")
+    await paid.becomes(order, state="pending_payment")
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed", payment_status="paid")
+
+
+async def test_a_new_payment_covers_only_the_lines_that_are_not_cancelled(paid: PaidShop) -> None:
+    order = await paid.placed({"cup": 2, "pot": 1})
+    await paid.paid(order, capture="manual")
+    await paid.becomes(order, state="confirmed")
+    lines = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel-lines", lines)
+    await _at_the_desk(paid, "lapse", at="control")
+    await paid.becomes(order, state="pending_payment")
+    second = await paid.paid(order)
+    assert second["amount"] == 2500
+    await paid.becomes(order, state="confirmed", payment_status="paid", captured=2500)
+    await _auditor_agrees(paid)
+
+
+async def test_an_order_whose_hold_is_gone_expires(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.payments.payment_rules.PAY_AGAIN_MS", 200)
+    order = await _paid(paid, capture="manual")
+    await _at_the_desk(paid, "lapse", at="control")
+    await paid.becomes(order, state="expired")
+    assert await paid.stock_of("cup") == (10, 0, 0)
+    await _auditor_agrees(paid)
+
+
+async def test_the_reconciliation_finds_changes_without_a_webhook(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There are more orders than fit on a page, in both states that are checked."""
+    monkeypatch.setattr(reconciliation_rounds, "PAGE", 2)
+    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
+    async with PaidShop(store, tmp_path, webhooks=False) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        orders = []
+        for number in range(6):
+            orders.append(await _paid(paid))
+            if number < 3:
+                path = f"/v1/orders/{orders[-1]['id']}/shipments"
+                await paid.did(paid.staff, path, SHIPMENT)
+                await paid.did(paid.staff, f"{path}/1/deliver")
+            await _at_the_desk(paid, "refunds", {"amount": 100 + number, "currency": "EUR"})
+        assert not [order for order in orders if (await paid.get(f"/v1/orders/{order['id']}"))["refunded"]]
+        for _ in range(2):  # two workers begin the check, but only one does it
+            await reconciliation_rounds.begin_rounds(store)
+        for number, order in enumerate(orders):
+            await paid.becomes(order, refunded=100 + number)
+        await paid.stop_workers()
+        keys = [record.key async for record in store.scan(jobs.JOBS, kvstore.prefix_end(jobs.JOBS))]
+        assert sum(reconciliation_rounds.RECONCILE_JOB.encode() in key for key in keys) == len(
+            reconciliation_rounds.ROUNDS
+        )
+        await _auditor_agrees(paid)
+
+
+async def test_the_reconciliation_finds_a_chargeback_of_a_cancelled_order(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
+    async with PaidShop(store, tmp_path, webhooks=False) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        order = await _paid(paid)
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+        await paid.becomes(order, state="cancelled", refunded=2500)
+        await _at_the_desk(paid, "chargeback", {"amount": 2500}, at="control")
+        await reconciliation_rounds.begin_rounds(store)
+        await _needs_attention(paid, order, "given_twice")
+        await _auditor_agrees(paid)
+
+
+async def test_the_reconciliation_skips_orders_completed_long_ago(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with PaidShop(store, tmp_path, webhooks=False) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        order = await _paid(paid)
+        path = f"/v1/orders/{order['id']}/shipments"
+        await paid.did(paid.staff, path, SHIPMENT)
+        await paid.did(paid.staff, f"{path}/1/deliver")
+        await paid.stop_workers()
+        monkeypatch.setattr(reconciliation_rounds, "ENDED_FOR_MS", 0)
+        job = jobs.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
+        await store.put(job.key, msgspec.json.encode(job))
+        async with store.lease(10.0) as lease:
+            record = await store.get(job.key)
+            assert record is not None
+            run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
+            assert run is not None
+            await reconciliation_rounds.look(store, run)
+        (left,) = (await store.range(prefix=jobs.JOBS)).records
+        assert jobs.decode_job(left.value).kind == reconciliation_rounds.RECONCILE_JOB
+
+
+@pytest.mark.parametrize("is_regular", [True, False])
+async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: PaidShop, is_regular: bool) -> None:
+    """The regular check repeats itself. So it must not leave a job for each order if the provider is away."""
+    order = await _paid(paid)
+    await paid.stop_workers()
+    store, subject = paid.shop.store, f"{order['id']}-1"
+    for record in (await store.range(prefix=jobs.JOBS)).records:
+        await store.delete(record.key)
+    asked = jobs.put("payment", subject, once=True, is_regular=is_regular)
+    await store.txn(success=[asked])
+    # nothing listens there
+    paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
+    paid._working = [paid.start_worker()]
+
+    async def has_ended() -> bool:
+        return await store.get(asked.key) is None
+
+    await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
+    await paid.stop_workers()
+    left = [jobs.decode_job(record.value).kind for record in (await store.range(prefix=jobs.JOBS)).records]
+    assert left == ([] if is_regular else ["payment"])
+
+
+async def test_repeated_requests_during_an_outage_of_the_provider_leave_one_job(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the past, each return of a customer from the bank added a job that was retried for hours."""
+    monkeypatch.setattr(
+        "services.orders.job_handlers.POLL_AGAIN_MS", 10**13
+    )  # the whole test happens within one such interval
+    order = await _paid(paid)
+    await paid.stop_workers()
+    store = paid.shop.store
+    for record in (await store.range(prefix=jobs.JOBS)).records:
+        await store.delete(record.key)
+    # nothing listens there
+    paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
+    paid._working = [paid.start_worker()]
+
+    async def has_ended() -> bool:
+        return await store.get(jobs.job_key("payment", f"{order['id']}-1", 0)) is None
+
+    for _ in range(3):
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
+    await paid.stop_workers()
+    assert len((await store.range(prefix=jobs.JOBS)).records) == 1

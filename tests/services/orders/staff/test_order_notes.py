@@ -1,0 +1,97 @@
+"""Notes of staff on an order: who sees them, their limits, and their end with the customer's account."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from services.orders.order.records import NOTES, Note, note_key
+from services.orders.staff.notes import NOTES_MAX
+from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
+from services.tools.audit.run import audit
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import Shop, problem
+from tests.services.orders.test_delivery_addresses import erased, path_of
+from tests.services.shared.store.test_audit_log import log
+from tests.services.users.test_erasure import everything
+
+TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
+
+
+async def test_staff_read_their_notes_and_the_customer_sees_nothing(paid: PaidShop) -> None:
+    order, other = await paid.placed(), await paid.shop.staff()
+    path, orders = f"{path_of(order)}/notes", paid.shop.orders
+
+    async def seen_by_customer() -> list[Any]:
+        answer = await orders.get(path_of(order), headers=paid.buyer.headers)
+        return [answer.headers["ETag"], await answer.json(), await paid.types_of(order)]
+
+    before, once = await seen_by_customer(), paid.staff.once()
+    assert await paid.get(path, paid.staff) == []
+    answers = [await orders.post(path, json={"text": TEXT}, headers=once) for _ in range(2)]
+    assert [answer.status for answer in answers] == [201, 201]
+    first, repeated = [await answer.json() for answer in answers]
+    assert first == repeated == {"number": 1, "text": TEXT, "user_id": paid.staff.id, "created_at": first["created_at"]}
+    at_once = await asyncio.gather(*(paid.did(other, path, {"text": text}) for text in "abc"))
+    assert await paid.get(path, other) == [first, *sorted(at_once, key=lambda note: note["number"])]
+    assert await seen_by_customer() == before
+    await problem(await orders.get(path, headers=paid.buyer.headers), 403, "forbidden")
+    await problem(await paid.say(paid.buyer, path, {"text": "mine"}), 403, "forbidden")
+    await problem(await orders.get("/v1/orders/1/notes", headers=other.headers), 404, "not_found")
+    await problem(await paid.say(other, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
+    assert b"lovelace" not in (await everything(paid.shop)).lower()
+
+
+async def test_the_audit_log_tells_who_wrote_and_who_read_but_not_the_text(shop: Shop) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    await shop.stock(staff, "cup", 1)
+    path = path_of(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
+    assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # this look shows nothing
+    assert (await shop.orders.post(path, json={"text": TEXT}, headers=staff.once())).status == 201
+    assert (await shop.orders.get(path, headers=staff.headers)).status == 200
+    entries = await log(shop, await shop.admin(), about=f"users/{ada.id}")
+    assert sorted(entry["action"] for entry in entries) == ["add_note", "list_notes"]
+    assert "Lovelace" not in str(entries)
+
+
+async def test_texts_and_their_number_are_bounded(paid: PaidShop) -> None:
+    order, store = await paid.placed(), paid.shop.store
+    path, longest = f"{path_of(order)}/notes", "\U0001f600" * 2000
+    for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
+        await problem(await paid.say(paid.staff, path, {"text": text}), 422, "invalid_body")
+    for number in range(1, NOTES_MAX):
+        value = await personal_data(store).encode(Note(order["id"], number, longest, 1, 1), SHOP)
+        await store.put(note_key(order["id"], number), value)
+    assert (await paid.did(paid.staff, path, {"text": longest}))["number"] == NOTES_MAX
+    await problem(await paid.say(paid.staff, path, {"text": "one more"}), 409, "too_many_notes")
+    assert [note["text"] for note in await paid.get(path, paid.staff)] == [longest] * NOTES_MAX
+
+
+async def test_notes_end_with_the_customers_account(paid: PaidShop) -> None:
+    under_way, ended = await paid.placed(), await paid.placed()
+    await paid.did(paid.buyer, f"{path_of(ended)}/cancel", {"reason": "no"})
+    of_another = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
+    for order in (under_way, under_way, ended, of_another):
+        await paid.did(paid.staff, f"{path_of(order)}/notes", {"text": TEXT})
+    await paid.shop.store.put(erased_key(paid.buyer.id), b"{}")
+    await erased(paid)
+    left = await paid.shop.store.range(prefix=NOTES)
+    assert [record.key for record in left.records] == [note_key(of_another["id"], 1)]
+    await problem(await paid.say(paid.staff, f"{path_of(ended)}/notes", {"text": TEXT}), 409, "customer_erased")
+    assert (await audit(paid.shop.store)).is_clean
+
+
+async def test_a_note_that_is_overtaken_by_the_erasure_is_refused(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order, encode = await paid.placed(), PersonalData.encode
+
+    async def encode_slowly(self: PersonalData, record: Any, owner: int) -> bytes:
+        await paid.shop.store.put(erased_key(paid.buyer.id), b"{}")
+        return await encode(self, record, owner)
+
+    monkeypatch.setattr(PersonalData, "encode", encode_slowly)
+    await problem(await paid.say(paid.staff, f"{path_of(order)}/notes", {"text": TEXT}), 409, "customer_erased")
+    assert not (await paid.shop.store.range(prefix=NOTES)).records

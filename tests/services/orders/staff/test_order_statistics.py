@@ -1,0 +1,113 @@
+"""The statistics of orders: what counts in which interval, and the limits of one request."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.contracts.states import OrderState
+from services.orders.order.records import Order, order_key, order_state_key
+from services.orders.staff import statistics
+from services.shared.store.ids import first_id, order_number, timestamp
+from services.shared.store.records import encode, read_ranges
+from tests.services.helpers.shop import Shop, problem
+from tests.services.orders.staff.test_order_search import NOON, keep, moment
+
+PATH = "/v1/order-statistics"
+NOON_MS = moment(NOON)
+HOUR_MS = 3_600_000
+
+
+def order_at(after_ms: int, state: str, currency: str = "EUR", **money: Any) -> list[kvstore.Operation]:
+    """Return the writes of an order of the afternoon. Its id was drawn a second earlier."""
+    order_id = first_id(NOON_MS + after_ms - 1000)
+    order = Order(order_id, order_number(order_id), 7, OrderState(state), currency, (), 5, NOON_MS + after_ms, **money)
+    return [kvstore.Put(order_key(order_id), encode(order)), kvstore.Put(order_state_key(order.state, order_id), b"")]
+
+
+async def ask(shop: Shop, length_ms: int, **more: Any) -> Any:
+    query = {"placed_from": NOON, "placed_to": timestamp(NOON_MS + length_ms), **more}
+    return await shop.orders.get(PATH, params=query, headers=(await shop.staff()).headers)
+
+
+async def read(shop: Shop, length_ms: int, **more: Any) -> Any:
+    answer = await ask(shop, length_ms, **more)
+    assert answer.status == 200, await answer.text()
+    return await answer.json()
+
+
+async def test_each_order_counts_in_the_interval_in_which_it_was_placed(shop: Shop) -> None:
+    length_ms = 2 * HOUR_MS + 10
+    for writes in (
+        order_at(-1, "completed", captured=1),
+        order_at(0, "completed", captured=900, refunded=300, refunds_pending=100),
+        order_at(1, "confirmed", "JPY", captured=50),
+        order_at(2, "confirmed", "USD", authorised=5),
+        order_at(3, "pending_payment"),
+        order_at(HOUR_MS - 1, "cancelling", captured=40, refunded=40, refunds_pending=40),
+        order_at(2 * HOUR_MS, "cancelled", captured=70, refunded=70),
+        order_at(length_ms - 1, "expired"),
+        order_at(length_ms, "completed", captured=1),
+    ):
+        await shop.store.txn(success=writes)
+    assert await read(shop, length_ms) == {
+        "intervals": [
+            {"begins_at": timestamp(NOON_MS), "placed": 5, "paid": 3, "lost": 1, "revenue": {"EUR": 740, "JPY": 50}},
+            {"begins_at": timestamp(NOON_MS + HOUR_MS), "placed": 0, "paid": 0, "lost": 0, "revenue": {}},
+            {"begins_at": timestamp(NOON_MS + 2 * HOUR_MS), "placed": 2, "paid": 0, "lost": 2, "revenue": {"EUR": 0}},
+        ],
+        "is_complete": True,
+    }
+    assert [interval["placed"] for interval in (await read(shop, length_ms, interval_minutes=45))["intervals"]] == [
+        4,
+        1,
+        2,
+    ]
+    assert await read(shop, 0) == {"intervals": [], "is_complete": True}
+
+
+async def test_beyond_the_limits_the_oldest_orders_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await keep(shop.store, 7, [NOON_MS + hour * HOUR_MS + number for hour in (0, 1) for number in range(5)])
+    monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 3)
+    monkeypatch.setattr(statistics, "_ORDERS_AT_ONCE", 2)
+    for limit, value, placed in (("ORDERS_MAX", 10, [5, 5]), ("ORDERS_MAX", 9, [4, 5]), ("BYTES_MAX", 300, [0, 1])):
+        monkeypatch.setattr(statistics, limit, value)
+        found = await read(shop, 2 * HOUR_MS)
+        assert ([interval["placed"] for interval in found["intervals"]], found["is_complete"]) == (
+            placed,
+            placed == [5, 5],
+        )
+
+
+async def test_the_statistics_are_those_of_one_revision(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await shop.store.txn(success=[*order_at(5, "confirmed"), *order_at(6, "confirmed")])
+    monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 1)
+
+    async def read_after_a_change(store: kvstore.Client, ranges: list[kvstore.Range]) -> Any:
+        await shop.store.txn(success=[*order_at(4, "expired"), *order_at(5, "cancelled")])
+        return await read_ranges(store, ranges)
+
+    monkeypatch.setattr(statistics, "read_ranges", read_after_a_change)
+    (interval,) = (await read(shop, HOUR_MS))["intervals"]
+    assert (interval["placed"], interval["paid"], interval["lost"]) == (2, 2, 0)
+
+
+async def test_who_may_ask_and_for_which_periods(shop: Shop) -> None:
+    most_ms = statistics.INTERVALS_MAX * HOUR_MS
+    assert len((await read(shop, most_ms))["intervals"]) == statistics.INTERVALS_MAX
+    for length_ms, minutes, name in (
+        (most_ms + 1, 60, "interval_minutes"),
+        (1, 0, "interval_minutes"),
+        (-1, 60, "placed_to"),
+    ):
+        found = await problem(await ask(shop, length_ms, interval_minutes=minutes), 400, "invalid_parameter")
+        assert found["errors"][0]["pointer"] == f"/{name}"
+    for start, end in (
+        ("0001-01-01T00:00:00Z", "1970-01-01T01:00:00Z"),
+        ("9999-12-31T23:00:00Z", "9999-12-31T23:00:00-09:00"),
+    ):
+        assert len((await read(shop, 0, placed_from=start, placed_to=end))["intervals"]) == 1
+    await problem(await shop.orders.get(PATH, headers=(await shop.staff()).headers), 400, "invalid_parameter")
+    await problem(await shop.orders.get(PATH, headers=(await shop.customer()).headers), 403, "forbidden")

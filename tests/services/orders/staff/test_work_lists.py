@@ -1,0 +1,87 @@
+"""The lists of orders that wait for staff, and the index of open returns behind two of them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from services.orders.order.records import OPEN_RETURNS
+from services.orders.staff.search import SCANNED_MAX, WaitsFor
+from services.shared.store.ids import now_ms
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import Shop, problem
+from tests.services.orders.staff.test_order_search import Search, keep, refused
+from tests.services.orders.test_delivery_addresses import paid_for, parcel, path_of
+
+
+def cups(quantity: int) -> list[dict[str, Any]]:
+    return [{"sku": "cup", "quantity": quantity}]
+
+
+async def lists_of(paid: PaidShop, order: dict[str, Any], **more: Any) -> set[str]:
+    """Return the lists that have the order."""
+    found = Search(paid.shop, paid.staff)
+    return {wait for wait in WaitsFor if order["id"] in await found(waits_for=wait, **more)}
+
+
+async def with_a_return(paid: PaidShop) -> dict[str, Any]:
+    """Return a completed order of three cups. The customer has asked to return two."""
+    order = await paid_for(paid, {"cup": 3})
+    await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel(3))
+    await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")
+    await paid.did(paid.buyer, f"{path_of(order)}/returns", {"lines": cups(2), "reason": "too blue"})
+    return order
+
+
+async def test_an_order_goes_from_list_to_list_until_it_has_arrived(paid: PaidShop) -> None:
+    order = await paid.placed({"cup": 2})
+    path = path_of(order)
+    assert await lists_of(paid, order) == set()
+    await paid.paid(order, capture="manual")
+    await paid.becomes(order, state="confirmed")
+    for captured, expected in ((1250, "capture"), (2500, "shipment")):
+        assert await lists_of(paid, order) == {"capture"}
+        await paid.did(paid.staff, f"{path}/payments/1/capture", {"amount": 1250})
+        await paid.becomes(order, captured=captured)
+        assert await lists_of(paid, order) == {expected}
+    assert await lists_of(paid, order, state="completed") == set()
+    for tail, body, lists in (
+        ("shipments", parcel(1), {"shipment", "delivery"}),
+        ("shipments", parcel(1), {"delivery"}),
+        ("shipments/1/deliver", None, {"delivery"}),
+        ("shipments/2/lose", {"reason": "gone"}, {"shipment"}),
+        ("shipments/2/deliver", None, set()),
+    ):
+        await paid.did(paid.staff, f"{path}/{tail}", body)
+        assert await lists_of(paid, order) == lists, tail
+
+
+async def test_each_open_return_counts_whichever_index_is_searched(paid: PaidShop) -> None:
+    order = await with_a_return(paid)
+    for tail, body, lists in (
+        ("", {"lines": cups(1), "reason": "also"}, {"return_decision"}),
+        ("/2/approve", {"note": "yes"}, {"return_decision", "return_goods"}),
+        ("/2/close", {"note": "never came"}, {"return_decision"}),  # the newest return has ended, the first one has not
+        ("/1/approve", {"note": "yes"}, {"return_goods"}),
+        ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
+        ("/1/receive", {"note": "the other"}, set()),
+    ):
+        await paid.did(paid.staff, f"{path_of(order)}/returns{tail}", body)
+        for more in ({}, {"user_id": paid.buyer.id}, {"number": order["number"]}, {"state": "completed", "sku": "cup"}):
+            assert await lists_of(paid, order, **more) == lists, (tail, more)
+        assert await lists_of(paid, order, sku="pot") == set()
+    assert not (await paid.shop.store.range(prefix=OPEN_RETURNS)).records
+
+
+async def test_a_return_on_an_old_order_is_on_the_first_page(paid: PaidShop) -> None:
+    older, newer = await with_a_return(paid), await with_a_return(paid)
+    await keep(paid.shop.store, 7, [now_ms() + 1000 + number for number in range(SCANNED_MAX + 10)])
+    found = Search(paid.shop, paid.staff)
+    for limit, pages in ((5, [2]), (1, [1, 1])):
+        assert await found(waits_for="return_decision", limit=limit) == [newer["id"], older["id"]]
+        assert found.pages == pages
+
+
+async def test_the_lists_are_for_staff(shop: Shop) -> None:
+    answer = await shop.orders.get("/v1/orders?waits_for=shipment", headers=(await shop.customer()).headers)
+    await problem(answer, 403, "forbidden")
+    await refused(shop, await shop.staff(), "waits_for=godot", "/waits_for", "invalid_value")

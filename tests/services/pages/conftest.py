@@ -1,0 +1,71 @@
+"""The pages with both services, a worker and the sandbox provider, all in this process."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from datetime import UTC
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp.test_utils import TestServer
+
+import kvstore
+from services.pages.app import create_app
+from services.pages.visit import Site
+from services.shared.web.tokens import Role
+from services.users.service import create_staff
+from tests.services.conftest import attacked, cheap_hashes, store
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.programs import as_program
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.visitor import Visitor
+
+__all__ = ["attacked", "cheap_hashes", "store"]
+SECRET = "a secret that only the tests of the pages have"
+
+
+class Pages:
+    """Makes visitors. `server` is the process that they visit."""
+
+    server: TestServer
+
+    def __init__(self, store: kvstore.Client, paid: PaidShop, stack: AsyncExitStack) -> None:
+        self.store, self.paid, self._stack = store, paid, stack
+        self._numbers = itertools.count(1)
+
+    async def serve(self, open_controls: Any = None, **settings: Any) -> None:
+        """Start another process of the pages. New visitors come to this one."""
+        urls = {
+            f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
+        }
+        site = Site(**{"secret": SECRET, "zone": UTC, "is_demo": open_controls is not None, **urls, **settings})
+        app = create_app(as_program(self.store, "pages"), site=site, open_controls=open_controls)
+        self.server = await self._stack.enter_async_context(TestServer(app))
+
+    async def guest(self, **headers: str) -> Visitor:
+        session = aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True), headers=headers)
+        return Visitor(await self._stack.enter_async_context(session), self.server.make_url("/"))
+
+    async def customer(self, email: str = "", name: str = "Ada") -> Visitor:
+        visitor = await (await self.guest()).open("/register")
+        email = email or f"customer-{next(self._numbers)}@example.com"
+        return await visitor.submit("register", {"name": name, "age": 36, "email": email, "password": PASSWORD})
+
+    async def staff(self, role: Role = Role.STAFF) -> Visitor:
+        email = f"{role}-{next(self._numbers)}@example.com"
+        await create_staff(self.store, email, PASSWORD, "Staff", 40, role, replace=False)
+        return await (await self.guest()).sign_in(email)
+
+
+@pytest.fixture
+async def pages(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Pages]:
+    async with PaidShop(store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
+        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
+        await paid.shop.stock(paid.staff, "pot", 5, price=4000)
+        made = Pages(store, paid, stack)
+        await made.serve()
+        yield made

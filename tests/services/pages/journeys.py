@@ -1,0 +1,219 @@
+"""The ways that people take through the pages. The tests in Chromium and `make pictures` share them."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from dataclasses import dataclass
+
+from playwright.sync_api import Locator, Page, expect
+
+from tests.patience import block_until
+from tests.services.pages.running import Running
+
+_TABS_MAX = 200  # no page has more controls
+_PASSWORD = "seven quiet herons"
+
+
+@dataclass
+class Person:
+    """Somebody at a window. With `by_keyboard`, the person has only Tab, Enter, Space, arrows and letters."""
+
+    page: Page
+    by_keyboard: bool = False
+    has_script: bool = True
+
+    def press(self, name: str | re.Pattern[str]) -> None:
+        """Use the first link or button with this name."""
+        main = self.page.get_by_role("main")
+        control = main.get_by_role("button", name=name, exact=True).or_(main.get_by_role("link", name=name, exact=True))
+        with self.page.expect_navigation():
+            self._use(control.first, "Enter")
+
+    def unfold(self, name: str) -> Locator:
+        """Open a form that is behind a button, and return it."""
+        details = self.page.locator("details", has=self.page.locator("summary").get_by_text(name, exact=True))
+        self._use(details.locator("summary"), "Enter")
+        return details
+
+    def type(self, values: dict[str, str], within: Locator | None = None) -> None:
+        """Fill in fields, by the beginning of their labels."""
+        for label, text in values.items():
+            labelled = (within or self.page.get_by_role("main")).get_by_label(re.compile(rf"^\s*{re.escape(label)}"))
+            field = labelled.and_(self.page.locator("input, textarea")).first
+            if self.by_keyboard:
+                self._tab_to(field)  # this selects its text
+                self.page.keyboard.type(text)
+            else:
+                field.fill(text)
+
+    def choose_card(self, words: str) -> None:
+        card = self.page.get_by_role("radio", name=words)
+        if not self.by_keyboard:
+            card.check()
+            return
+        self._tab_to(self.page.locator("[name=card]:checked"))
+        for _ in range(self.page.locator("[name=card]").count()):
+            if not card.is_checked():
+                self.page.keyboard.press("ArrowDown")
+
+    def sees(self, selector: str, words: str) -> None:
+        """Wait for words. With JavaScript, the page has to change by itself."""
+        if self.has_script:
+            expect(self.page.locator(selector)).to_contain_text(words)
+            return
+
+        def has_them() -> bool:
+            if words not in " ".join(self.page.locator(selector).all_inner_texts()):
+                self.press("Refresh")
+                return False
+            return True
+
+        block_until(has_them)
+
+    def _use(self, control: Locator, key: str) -> None:
+        if self.by_keyboard:
+            self._tab_to(control)
+            self.page.keyboard.press(key)
+        else:
+            control.click()
+
+    def _tab_to(self, control: Locator) -> None:
+        target = control.element_handle()
+        for _ in range(_TABS_MAX):
+            if target.evaluate("element => element === document.activeElement"):
+                return
+            self.page.keyboard.press("Tab")
+        raise AssertionError(f"Tab does not reach {control}")
+
+
+def register(customer: Person) -> None:
+    customer.page.goto("/sign-in")
+    customer.press("Create an account")
+    email = f"ada-{secrets.token_hex(2)}@example.com"
+    customer.type({"Your name": "Ada", "Age": "36", "Email": email, "Password": _PASSWORD})
+    customer.press("Create the account")
+    expect(customer.page.get_by_role("status")).to_contain_text("Your account is ready")
+
+
+def sign_in(staff: Person, shop: Running) -> None:
+    staff.page.goto("/staff")
+    staff.type({"Email": shop.email, "Password": shop.password})
+    staff.press("Sign in")
+    expect(staff.page.get_by_role("heading", level=1)).to_have_text("Overview")
+
+
+def find(customer: Person, words: str, pieces: int) -> None:
+    """Search for a product, and put the first one that is in stock into the cart."""
+    customer.page.goto("/")
+    customer.type({"Search products": words})
+    customer.press("Search")
+    name = customer.page.locator(".products li", has_not_text="Sold out").locator(".name").first.inner_text()
+    customer.press(re.compile(rf"^\s*{re.escape(name)}"))
+    customer.type({"Quantity": str(pieces)})
+    customer.press("Add to cart")
+
+
+def fill_in_checkout(customer: Person, card: str) -> None:
+    customer.press("Go to checkout")
+    if not customer.page.locator("[name=address]").count():
+        customer.type({"Full name": "Ada", "Street": "12 Bell Yard", "Postal code": "WC2A 2JR", "City": "London"})
+    customer.choose_card(card)
+
+
+def order(customer: Person) -> None:
+    customer.press(re.compile("Order and pay"))
+
+
+def confirm_at_bank(customer: Person) -> None:
+    page = customer.page
+    block_until(lambda: page.wait_for_load_state() or "/to-bank" not in page.url)
+    if "/orders/" in page.url:  # the provider was slower than the checkout waits
+        customer.sees("main", "Confirm at your bank")
+        customer.press("Confirm at your bank")
+    expect(page.get_by_role("heading")).to_have_text("Sandbox bank")
+    customer.press("Approve")
+    customer.sees("#state", "Confirmed")
+
+
+def open_order(staff: Person, customer: Person) -> None:
+    """Find the order that the customer looks at, by its number."""
+    number = customer.page.get_by_role("heading", level=1).inner_text().split()[-1]
+    staff.page.goto("/staff/orders")
+    staff.type({"Number, email or SKU": number})
+    staff.press("Search")
+    staff.press(number)
+
+
+def ship(staff: Person) -> None:
+    staff.sees("#waits", "Pieces to pack and ship")
+    staff.type({"Carrier": "Royal Mail", "Tracking number": "RM 4711 0815 GB"}, staff.unfold("Ship"))
+    staff.press("Ship the parcel")
+
+
+def return_one_piece(customer: Person) -> None:
+    customer.sees("#goods", "delivered")
+    form = customer.unfold("Return goods")
+    customer.type({form.locator(".pieces span").first.inner_text()[:12]: "1", "Reason": "One is enough"}, form)
+    customer.press("Request the return")
+
+
+def sell_and_kill(visitor: Person) -> int:
+    """Start a flash sale, and kill the leader while the stock falls. Return the term of this leader."""
+    page = visitor.page
+    page.goto("/cluster")
+    expect(page.locator("#health")).to_contain_text("All nodes are up")
+    visitor.press("Start a flash sale")
+    expect(page.locator("#sale-left")).to_have_text(re.compile(r"^([123]\d\d|\d\d?)$"))
+    expect(page.locator("#sale-sold")).not_to_have_text("0")
+    term = int(page.locator("#term").inner_text())
+    visitor.press(f"Kill {page.locator('.node.leader h3').inner_text()}")
+    return term
+
+
+def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple[Person | None, str]]:
+    """Give the shop some life, and return each page by name: who may see it, and its address."""
+    register(customer)
+    sign_in(staff, shop)
+    find(customer, "teapot", 2)
+    find(customer, "lamp", 1)
+    fill_in_checkout(customer, "Pays at once")
+    order(customer)
+    open_order(staff, customer)
+    ship(staff)
+    staff.press("Mark as delivered")
+    return_one_piece(customer)
+    returning = customer.page.url.rpartition("/")[2]
+    addresses = {}
+    for name, card in (("paid", "Pays at once"), ("unpaid", "declines"), ("bank", "3-D Secure")):
+        find(customer, "kettle", 1)
+        fill_in_checkout(customer, card)
+        order(customer)
+        customer.page.wait_for_url(lambda url: "/to-bank" not in url)
+        addresses[name] = customer.page.url.removeprefix(shop.url)
+    find(customer, "towel", 2)
+    find(customer, "lamp", 1)
+    product = str(customer.page.locator(".item a").last.get_attribute("href"))
+    customer.page.goto("/account/addresses")
+    address = str(customer.page.get_by_role("link", name="Edit").get_attribute("href"))
+    account = str(staff.page.locator("#customer a").get_attribute("href"))
+    for person in (customer, staff):
+        person.page.goto("about:blank")  # ends their streams
+    of_guest = {
+        "shop": "/", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in", "register": "/register",
+        "recovery": "/recovery", "not-found": "/nothing", "bank": addresses["bank"],
+    }  # fmt: skip
+    of_customer = {
+        "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returning}", "unpaid-order": addresses["unpaid"],
+        "account": "/account", "addresses": "/account/addresses", "address": address, "settings": "/account/settings",
+        "data": "/account/data",
+    }  # fmt: skip
+    of_staff = {
+        "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returning}",
+        "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
+        "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
+        "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
+        "cluster": "/cluster", "keys": "/cluster/keys?prefix=product/", "value": "/cluster/keys?key=product/demo-cup",
+    }  # fmt: skip
+    groups = ((None, of_guest), (customer, of_customer), (staff, of_staff))
+    return {name: (person, path) for person, group in groups for name, path in group.items()}

@@ -1,0 +1,75 @@
+"""`make pictures`: takes the four screenshots of the README again.
+
+With `--all`, it also takes one of each page, light and dark, wide and narrow. Look at them after you change a page.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import sys
+import tempfile
+from pathlib import Path
+
+from PIL import Image
+from playwright.sync_api import Page, expect
+
+from tests.cluster.harness import ROOT
+from tests.services.pages import journeys
+from tests.services.pages.journeys import Person
+from tests.services.pages.running import NARROW, NO_CHROMIUM, WIDE, Running, chromium, running
+
+PICTURES = ROOT / "docs" / "pictures"
+_OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and the cluster, during a sale
+
+
+def take(page: Page, path: Path, *, is_whole: bool = False) -> None:
+    page.evaluate("Promise.all([...document.images].map((one) => (one.loading = 'eager') && one.decode()))")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    Image.open(io.BytesIO(page.screenshot(full_page=is_whole))).save(path, quality=90)
+    print(path, flush=True)
+
+
+def take_all(shop: Running, directory: Path | None, locale: str) -> None:
+    pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
+
+    def window(name: str, **options: object) -> Page:
+        person, address = pages[name]
+        page = shop.window(storage_state=person.page.context.storage_state() if person else None, **options)
+        page.goto(address)
+        if page.locator("script").count():
+            expect(page.locator(".stream-open")).to_be_visible()
+        return page
+
+    for name, scheme in _OF_README.items():
+        with window(name, color_scheme=scheme).context as context:
+            take(context.pages[0], PICTURES / f"{name}.webp")
+    with window("cluster", color_scheme="dark").context as context:
+        (page,) = context.pages
+        journeys.sell_and_kill(Person(page))
+        expect(page.locator("#sale-state")).to_contain_text("The sale is over")
+        take(page, PICTURES / "cluster.webp")
+    for name in pages if directory is not None else ():
+        with window(name, locale=locale).context as context:
+            (page,) = context.pages
+            for scheme in ("light", "dark"):
+                page.emulate_media(color_scheme=scheme)
+                for width, size in (("wide", WIDE), ("narrow", NARROW)):
+                    page.set_viewport_size(size)  # type: ignore[arg-type]
+                    take(page, Path(directory or "") / f"{name}-{scheme}-{width}.png", is_whole=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.services.pages.pictures", description=__doc__)
+    parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="also take all pages, into this directory")
+    parser.add_argument("--locale", default="en-GB", help="of the browser, for --all (default: %(default)s)")
+    options = parser.parse_args()
+    if chromium() is None:
+        sys.exit(NO_CHROMIUM)
+    print("Starting a shop of its own, on free ports", flush=True)
+    with tempfile.TemporaryDirectory() as path, running(Path(path)) as shop:
+        take_all(shop, options.all, options.locale)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,98 @@
+"""`make run` on free ports, and Chromium to look at it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from services.shared.private_files import ADMIN, access_key
+from tests.cluster.harness import ROOT, free_ports
+from tests.patience import PATIENCE_S, block_until
+from tests.services.tools.test_demo import free_base_port
+
+NO_CHROMIUM = "Chromium is not installed. On Debian: apt install chromium. Or name its program in the variable CHROMIUM"
+WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 360, "height": 740}
+# Otherwise Chromium keeps calling its maker's servers.
+_QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
+
+
+def chromium() -> str | None:
+    """Return the path of Chromium, or None if there is none."""
+    return os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
+
+
+@dataclass(frozen=True)
+class Running:
+    """A running shop and a browser. `email` and `password` are those that the demo prints for the back office."""
+
+    url: str
+    email: str
+    password: str
+    browser: Browser
+
+    def window(self, **options: Any) -> Page:
+        """Open a window with its own cookies, unless `storage_state` gives those of another one."""
+        settings = {"base_url": self.url, "viewport": WIDE, "locale": "en-GB", "reduced_motion": "reduce", **options}
+        context = self.browser.new_context(**settings)
+        context.set_default_timeout(PATIENCE_S * 1000)
+        return context.new_page()
+
+
+@contextmanager
+def running(path: Path) -> Iterator[Running]:
+    """Run the project's Procfile in a directory until the demo is over, and start the browser."""
+    (path / "Procfile").write_text(_procfile(path))
+    environment = {"PYTHONPATH": str(ROOT), "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    output = path / "terminal.txt"
+    with output.open("wb") as terminal:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "services.tools.demo"],
+            cwd=path, env=os.environ | environment, stdin=subprocess.DEVNULL, stdout=terminal, stderr=terminal,
+        )  # fmt: skip
+    try:
+        block_until(lambda: process.poll() is not None or "Open the shop" in output.read_text())
+        said = output.read_text()
+        found = re.search(r"sign in as (\S+) with the password (\S+)\n\nOpen the shop.* (\S+)\n\Z", said)
+        assert found is not None, said
+        expect.set_options(timeout=PATIENCE_S * 1000)
+        with (
+            sync_playwright() as playwright,
+            playwright.chromium.launch(executable_path=chromium(), args=_QUIET) as one,
+        ):
+            yield Running(found[3], found[1], found[2], one)
+    finally:
+        process.send_signal(signal.SIGINT)
+        process.wait(PATIENCE_S)
+
+
+def _procfile(path: Path) -> str:
+    """Return the Procfile with free ports. Each process is told the addresses that it has as defaults otherwise."""
+    base = free_base_port()
+    ports = dict(zip(map(str, range(8000, 8007)), free_ports(7), strict=True)) | {"7411": base}
+    nodes = ",".join(f"127.0.0.1:{base + 10 + node}" for node in range(3))
+    services = "--users-url http://127.0.0.1:8001 --orders-url http://127.0.0.1:8002"
+    more = {"pages": services, "demo": f"{services} --psp-url http://127.0.0.1:8003"}
+    lines = []
+    for line in (ROOT / "Procfile").read_text().splitlines():
+        name, _, command = line.partition(": ")
+        command = f"SANDBOX_PSP_URL=http://127.0.0.1:8003 {command} {more.get(name, '')}"
+        command = re.sub(r"\b(800[0-6]|7411)\b", lambda port: str(ports[port[0]]), command)
+        command = command.replace("--restart-after 5", "--restart-after 2")
+        key = ADMIN if name == "demo" else name
+        if name not in ("store", "psp", "redis"):
+            access_key(path / "data" / "access", key)
+            command += f" --endpoints 'kvstore://{nodes}?secret_file={path}/data/access/{key}'"
+        if name != "redis":
+            lines.append(f"{name}: {command}\n")
+    return "".join(lines)

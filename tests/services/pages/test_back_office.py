@@ -1,0 +1,154 @@
+"""The back office, as staff without JavaScript use it. Each form that a page offers must work."""
+
+from __future__ import annotations
+
+import io
+from datetime import timedelta
+
+import aiohttp
+import pytest
+
+from services.pages.staff import overview
+from services.shared.web.tokens import Role
+from services.shared.work import jobs
+from services.tools.seed.drawings import picture_for
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+PARCEL = {"carrier": "Post", "tracking": "T-1"}
+
+
+async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    order = await paid.placed({"cup": 4, "pot": 1})
+    await paid.paid(order, capture="manual")
+    await staff.waits_for(order["number"], "#list-capture")
+    await staff.open(f"/staff/orders/{order['id']}")
+    assert staff.forms() == {"capture", "cancel-lines", "cancel", "address"}
+    await staff.submit("address", ADDRESS)
+    await staff.submit("capture")
+    await staff.waits_for("Pieces to pack and ship: 5")
+    await staff.submit("cancel-lines", {"reason": "broken"}, 422)
+    assert "Choose at least one piece" in staff.text("[role=alert]")
+    assert staff.page.select("details[open] #cancel-lines")
+    await staff.submit("cancel-lines", {"pieces:pot": 1})
+
+    await staff.submit("ship", PARCEL)
+    assert "on its way with Post" in staff.text("#waits")
+    assert not staff.forms() & {"ship", "cancel", "address"}
+    await staff.submit("lose-1", {"pieces:cup": 1, "reason": "a hole"})
+    await staff.submit("take-back-1", {"reason": "nobody at home"})
+    await staff.submit("ship", PARCEL)
+    await staff.submit("deliver-2")
+
+    for _ in range(2):
+        await staff.submit("return", {"pieces:cup": 2, "reason": "too small"})
+    assert "return" not in staff.forms()
+    await staff.submit("reject-2", {"note": "no"})
+    await staff.submit("approve-1", {"note": "yes"})
+    await staff.submit("receive-1", {"pieces:cup": 1, "note": "one came"})
+    await staff.submit("close-1", {"note": "the other one did not"})
+    await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
+    await staff.submit("refund", {"amount": "2,5", "goodwill": "on"})
+    await staff.waits_for("Total €90.00 Paid €90.00 Refunded €55.00", "#sums")
+    assert "Nothing is left to do" in staff.text("#waits")
+    assert await paid.stock_of("cup") == (6, 0, 0)
+    await staff.open("/staff")
+    assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
+
+
+async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages) -> None:
+    customer, staff = (
+        await (await pages.customer("ada@example.com")).buy({"cup": 1}, "tok_refund_fails"),
+        await pages.staff(),
+    )
+    await customer.waits_for("Paid €12.50", "#sums")
+    await staff.open(f"/staff{customer.url.path}")
+    await staff.submit("note", {"text": "She called.\r\nBe kind."})
+    await staff.submit("refund", {"reason": "sorry"})
+    await staff.open("/staff")
+    await staff.waits_for("A refund has failed", "#attention")
+    await staff.open(str(staff.page.select("#attention a")[0]["href"]))
+    await staff.submit("settle-1", {"note": "by transfer"})
+    await staff.submit("attend-refund_failed")
+    assert "Be kind" in staff.text("#notes")
+    assert "Be kind" not in (await customer.open()).html
+    assert "Nothing has gone wrong" in (await staff.open("/staff")).text()
+
+    number = customer.text("h1").split()[-1]
+    for search, is_found in {
+        f"q={number.lower()}": True, "q=ada@example.com": True, "q=cup": True, "q=pot": False, "state=expired": False,
+        "from=2001-01-01&to=2999-01-01": True, "to=2001-01-01": False,
+    }.items():  # fmt: skip
+        assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
+    assert "The search is not valid" in (await staff.open("/staff/orders?q=two+words")).text("[role=alert]")
+
+
+async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    refunded, stuck = await paid.placed(), await paid.placed()
+    await paid.paid(refunded)
+    await paid.becomes(refunded, payment_status="paid")
+    await (await staff.open(f"/staff/orders/{refunded['id']}")).submit("refund", {"reason": "all of it"})
+    assert "has to cancel the rest" in staff.text("#waits")
+    assert staff.forms() & {"ship", "cancel"} == {"cancel"}
+
+    await paid.stop_workers()
+    await paid.paid(stuck)
+    assert "background worker" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
+    monkeypatch.setattr(overview, "_LATE", timedelta(0))
+    assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
+
+
+async def test_a_product_gets_its_price_stock_and_picture(pages: Pages) -> None:
+    staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
+    await staff.submit("create", {"sku": "CUP", "name": "A vase", "price": "1500", "currency": "JPY"}, 409)
+    await staff.submit("create", {"sku": "vase", "category": "Living room"})
+    await staff.submit("stock", {"delta": -1, "reason": "broken"}, 409)
+    await staff.submit("stock", {"delta": 3, "reason": "a delivery"})
+    assert staff.text("#on-hand") == "3"
+    for content, status in ((b"not a picture", 422), (bytes(9 * 2**20), 413), (picture_for("A cup"), 200)):
+        form = aiohttp.FormData(staff.fields("picture", {"file": None}))
+        form.add_field("file", io.BytesIO(content), filename="vase.png")
+        assert (await staff.request("POST", staff.url, data=form)).status == status
+
+    await guest.open("/?category=living-room")
+    assert guest.text(".products") == "A vase ¥1,500"
+    async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as picture:
+        assert (picture.content_type, "immutable" in picture.headers["Cache-Control"]) == ("image/webp", True)
+    async with aiohttp.request("GET", picture.url, headers={"If-None-Match": picture.headers["ETag"]}) as again:
+        assert (again.status, again.cookies) == (304, {})
+
+    older = staff.fields("save")
+    await staff.submit("save", {"price": "1600"})
+    assert (await staff.request("POST", staff.url, data=older)).status == 412
+    await staff.submit("save", status=412)  # a second click must not undo the colleague's change either
+    await (await staff.open()).submit("save", {"is_active": None})
+    assert (await guest.open("/products/vase")).status == 404
+    assert "A vase" in (await staff.open("/staff/products?show=archived")).text()
+
+
+async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> None:
+    customer, staff, admin = await pages.customer("ada@example.com"), await pages.staff(), await pages.staff(Role.ADMIN)
+    await admin.open("/staff/customers?email=ada@example.com")
+    await admin.open(str(admin.page.select("tbody a")[0]["href"]))
+    assert (await staff.open(admin.url.path)).forms() == set()
+    forged = {**staff.fields("sign-out"), "do": "block", "reason": "none"}
+    assert (await staff.request("POST", staff.url, data=forged)).status == 403
+    await admin.submit("role", {"role": "staff"}, 409)
+    await admin.submit("block", {"reason": "fraud"})
+    await customer.open("/account")
+    await customer.waits_for("Forgot your password?")
+    await admin.submit("unblock")
+    await admin.submit("end-sessions")
+
+
+async def test_a_parked_mail_says_what_it_waits_for_and_can_be_tried_again(pages: Pages) -> None:
+    staff = await pages.staff()
+    await pages.store.txn(success=[jobs.put("users.unknown", "password-reset/1/ab_c")])
+    await staff.open("/staff/jobs")
+    await staff.waits_for("It waits for a person", "#parked")
+    await staff.submit(staff.forms().pop())
+    assert "A worker tries the job now" in staff.text()

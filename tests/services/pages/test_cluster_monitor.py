@@ -1,0 +1,118 @@
+"""The monitor of the page `/cluster` tells what the nodes say, also if some or all of them are dead."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from services.pages.cluster import entries
+from services.pages.cluster import monitor as monitoring
+from services.pages.cluster.monitor import ClusterView, Monitor
+from tests.cluster.harness import ClusterProcesses
+from tests.kvstore.server.test_access import ALL, SECRET, served
+from tests.patience import PATIENCE_S, until
+from tests.services.helpers.programs import as_program
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitoring, "SAMPLE_EVERY_S", 0.02)
+    monkeypatch.setattr(entries, "_ROUND_MIN_S", 0.02)
+
+
+@asynccontextmanager
+async def running(store: kvstore.Client) -> AsyncIterator[Monitor]:
+    monitor = Monitor(store)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(monitor.run())
+        yield monitor
+        task.cancel()
+
+
+async def seen(monitor: Monitor, condition: Callable[[ClusterView], object]) -> ClusterView:
+    """Return the first view that meets the condition."""
+    async with asyncio.timeout(PATIENCE_S):
+        while not condition(view := await monitor.view()):
+            await monitor.changed()
+    return view
+
+
+async def test_the_probes_go_through_the_log_and_store_nothing(store: kvstore.Client) -> None:
+    before = await store.status()
+    async with running(as_program(store, "pages")) as monitor:
+        view = await seen(monitor, lambda view: sum(bool(one.write_ms and one.read_ms) for one in view.samples) >= 5)
+        assert (view.leader, view.error, view.cluster_id) == (before.name, "", before.cluster_id)
+        assert [(node.role, node.lag) for node in view.nodes] == [("leader", 0)]
+        assert (view.revision, view.stored_bytes) == (before.revision, before.size_bytes)
+        assert not any(one.writes_per_s for one in view.samples)
+        assert (await store.status()).commit_index >= before.commit_index + 5
+        await store.put(b"user/1", b"")
+        await seen(monitor, lambda view: any(one.writes_per_s for one in view.samples))
+
+
+async def test_entries_are_the_newest_transactions_that_the_key_may_read(store: kvstore.Client) -> None:
+    await store.put(b"order/0", b"")
+    await store.put(b"user/0", b"")
+    await store.compact((await store.put(b"user/0", b"")).revision)
+    await store.put(b"order/1", b"")
+    async with running(as_program(store, "pages")) as monitor:
+        [old] = (await seen(monitor, lambda view: view.entries)).entries
+        assert (old.at_s, old.changes) == (0, [("put", "order/1")])
+
+        names = [b"user/1", *(b"stock/%d" % number for number in range(5))]
+        await store.txn(success=[kvstore.Delete(b"order/1"), *(kvstore.Put(name, b"") for name in names)])
+        new = (await seen(monitor, lambda view: view.entries[0].more == 2)).entries[0]
+        assert new.changes == [("delete", "order/1"), ("put", "stock/0"), ("put", "stock/1"), ("put", "stock/2")]
+        assert new.at_s > 0
+
+        await asyncio.gather(*(store.put(b"order/%d" % number, b"") for number in range(2000)))  # several rounds
+        last = (await store.status()).revision
+        await seen(monitor, lambda view: [one.revision for one in view.entries] == list(range(last, last - 12, -1)))
+
+
+async def test_without_a_viewer_the_store_is_not_asked(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitoring, "VIEWED_WITHIN_S", 0.05)
+    async with running(as_program(store, "pages")) as monitor:
+        for _ in range(2):
+            await monitor.changed()
+            await until(lambda: not monitor._looked.is_set())
+
+
+async def test_the_monitor_waits_for_its_access_key(tmp_path: Path) -> None:
+    async with (
+        served(tmp_path, admin_key=ALL) as cluster,
+        cluster.client("ops") as ops,
+        cluster.client("pages") as pages,
+        running(pages) as monitor,
+    ):
+        assert not (await seen(monitor, lambda view: view.error == "unauthenticated")).nodes
+        await ops.access_add("pages", read=[b""], secret=SECRET)
+        await ops.put(b"user/1", b"")
+        await seen(monitor, lambda view: view.leader and view.entries and not view.error)
+
+
+async def test_a_hanging_leader_and_a_dead_cluster_are_shown(tmp_path: Path) -> None:
+    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as store, running(store) as monitor:
+        first = await seen(monitor, lambda view: [node.role for node in view.nodes].count("follower") == 2)
+        cluster.pause(first.leader)
+        await store.put(b"order/1", b"")
+
+        def is_behind(view: ClusterView) -> bool:
+            assert [node.name for node in view.nodes if node.role == "leader"] in ([], [view.leader])
+            return [node.name for node in view.nodes if node.role == "down" and node.lag] == [first.leader]
+
+        view = await seen(monitor, is_behind)
+        assert view.leader not in ("", first.leader)
+        assert view.term > first.term
+        assert any(one.write_ms is None for one in view.samples)
+
+        cluster.kill_all()
+        view = await seen(monitor, lambda view: view.error and view.nodes)
+        assert (view.leader, [node.role for node in view.nodes]) == ("", ["down"] * 3)
+        assert all(node.down_for_s > 0 for node in view.nodes)
+        assert view.samples[-1].writes_per_s is None

@@ -1,0 +1,247 @@
+"""No request of a stranger gets a status of 500 or more, or stays without an answer, at any HTTP port.
+
+Each case takes a request that would be valid, and puts a hostile value into its path, its query, a header or its body.
+The requests come from the routes, the API documents and the forms, so new ones are tried without a change here.
+`make security ATTACK=hostile-input MINUTES=1` tries many more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, cast
+from urllib.parse import quote_from_bytes
+
+import pytest
+from aiohttp.test_utils import TestServer
+
+from kvstore.server import http as node_http
+from kvstore.system.env import system_environment
+from services.orders.payments.sandbox import SIGNATURE_HEADER
+from services.orders.payments.signatures import sign
+from services.shared.web.connections import BoundedRunner
+from services.shared.web.tokens import Role
+from tests.cluster.harness import ROOT
+from tests.kvstore.server.fakes import RecordingLog
+from tests.patience import PATIENCE_S
+from tests.security.effort import effort_of
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
+
+TEXTS = [
+    *(b"", b" ", b"\0", b"\xff", b"\xed\xa0\x80", b"..", b"/", b"%", b"{}", b"[", b'"', b"a\r\nb", b"-1", b"0", b"nan"),
+    *(
+        b"inf",
+        b"1e308",
+        b"1e999999999",
+        b"9" * 16,
+        b"9" * 19,
+        b"9" * 900,
+        b"9" * 5000,
+        b"x" * 7000,
+        b"x:99999",
+        b"a..b",
+    ),
+    *(text.encode() for text in ("²", "٣", "ﷺ" * 60, "\u202e", "İ", "\U0010ffff", "0001-01-01T00:00:00+23:59")),
+    *(b"9999-12-31T23:59:59-23:59", b"Bearer \xff", b"shop=\xff", b'W/"\xff"', b"zh;q=nan,\xff;q=1e999", b"gzip", b"*"),
+    *(b"text/event-stream;", b"multipart/form-data", b"multipart/form-data; boundary=x", b"bytes=9-1"),
+    b"application/x-www-form-urlencoded; charset=nothing",
+    b"Bearer " + b"W1tb" * 1000 + b".e30.",  # the header of this token is nested deeply
+]
+JSON = [
+    *(b"[" * 30_000, b"[" * 7000 + b"]" * 7000, b'{"a":' * 2500 + b"1" + b"}" * 2500, b"9" * 5000, b"1e999", b"NaN"),
+    *(b'"\\ud800"', b'"\\u0000"', b'"\xff"', b'"' + b"x" * 60_000 + b'"', b"null", b"[]", b"{}", b'""', b"-1", b"0"),
+    *(b"%d" % 2**power for power in (31, 53, 63, 64)),
+    *(json.dumps(text.decode(errors="replace")).encode() for text in TEXTS),
+]
+_SOURCE = "".join(file.read_text() for file in sorted((ROOT / "services").rglob("*.py")))
+HEADERS = sorted(
+    {"Host", "Cookie", "Content-Encoding", "If-Match", "X-Forwarded-For", "X-Request-Id", "traceparent", "Range"}
+    | {SIGNATURE_HEADER, *re.findall(r'headers\.get\("([A-Za-z-]+)"', _SOURCE)} - {"Transfer-Encoding"}
+)
+PAGE_PARAMETERS = sorted(set(re.findall(r'parameter\("(\w+)"', _SOURCE)))
+EVENT = {"id": "evt_1", "type": "charge.updated", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}
+
+
+@dataclass
+class Valid:
+    """A request that has a good chance to be accepted. Its body is `fields`: as a form, or as JSON."""
+
+    port: int
+    method: str
+    path: str
+    headers: dict[str, str] = field(default_factory=dict)
+    parameters: list[str] = field(default_factory=list)
+    fields: dict[str, Any] | None = None
+    is_form: bool = False
+
+    def spoiled(self, chance: Random) -> bytes:
+        """Return the bytes of this request, with one hostile value."""
+        part = chance.choice(["path", "query", "header", "header", *(["field"] * 4 + ["body"]) * bool(self.fields)])
+        text, path = chance.choice(TEXTS), self.path.encode()
+        in_url = quote_from_bytes(text, "").encode() if chance.random() < 0.8 else text
+        headers = {"Host": "localhost", "Idempotency-Key": chance.randbytes(8).hex(), **self.headers}
+        body = b"" if self.fields is None else self._body(chance if part == "field" else None)
+        if part == "path":
+            parts = path.split(b"/")
+            parts[chance.randrange(1, len(parts))] = in_url
+            path = b"/".join(parts)
+        elif part == "query":
+            path += b"?%b=%b" % (chance.choice([*(name.encode() for name in self.parameters), in_url]), in_url)
+        elif part == "body":
+            body = chance.choice(JSON + TEXTS)
+        if self.fields is not None:
+            headers["Content-Type"] = "application/x-www-form-urlencoded" if self.is_form else "application/json"
+        if "/webhooks/" in self.path:
+            headers[SIGNATURE_HEADER] = sign([WEBHOOK_SECRET.encode()], body, time.time())
+        lines = {name: value.encode() for name, value in headers.items()} | {"Content-Length": b"%d" % len(body)}
+        if part == "header":
+            lines[chance.choice(HEADERS)] = text
+        head = b"".join(b"%b: %b\r\n" % (name.encode(), value) for name, value in lines.items())
+        return b"%b %b HTTP/1.1\r\n%b\r\n%b" % (self.method.encode(), path, head, body)
+
+    def _body(self, chance: Random | None) -> bytes:
+        assert self.fields is not None
+        written = (lambda value: quote_from_bytes(value.encode())) if self.is_form else json.dumps
+        values = {name: written(value).encode() for name, value in self.fields.items()}
+        if chance is not None:
+            hostile = quote_from_bytes(chance.choice(TEXTS)).encode() if self.is_form else chance.choice(JSON)
+            values[chance.choice([*values, "unknown"])] = hostile
+        if self.is_form:
+            return b"&".join(b"%b=%b" % (name.encode(), value) for name, value in values.items())
+        return b"{%b}" % b",".join(b'"%b":%b' % (name.encode(), value) for name, value in values.items())
+
+
+async def status_of(port: int, request: bytes) -> int:
+    """Return the status of the answer, or 0 if there is none."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    try:
+        writer.write(request)
+        async with asyncio.timeout(PATIENCE_S):
+            return int((await reader.readline())[9:12] or 0)
+    finally:
+        writer.transport.abort()
+
+
+def example_of(schema: dict[str, Any], document: dict[str, Any]) -> Any:
+    if "$ref" in schema:
+        schema = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+    if given := schema.get("examples") or schema.get("enum"):
+        return given[0]
+    if "anyOf" in schema:
+        return example_of(schema["anyOf"][0], document)
+    if "properties" in schema:
+        return {name: example_of(one, document) for name, one in schema["properties"].items()}
+    if "items" in schema:
+        return [example_of(schema["items"], document)]
+    return {"integer": 1, "boolean": True}.get(schema.get("type", ""), "text")
+
+
+def of_api(port: int, document: dict[str, Any], callers: list[dict[str, str]], order_id: str) -> Iterator[Valid]:
+    for template, methods in document["paths"].items():
+        path = template.replace("orders/{id}", f"orders/{order_id}").replace("{sku}", "cup")
+        path = re.sub(r"\{\w+\}", "1", path.replace("{provider}", "sandbox"))
+        for method, operation in methods.items():
+            names = [one["name"] for one in operation.get("parameters", ()) if one.get("in") == "query"]
+            body = operation.get("requestBody", {}).get("content", {}).get("application/json")
+            fields = EVENT if "/webhooks/" in path else body and example_of(body["schema"], document)
+            if not (method == "delete" and "/sessions" in path) and "erasure" not in path:  # the callers must stay
+                yield from (Valid(port, method.upper(), path, headers, names, fields) for headers in callers)
+
+
+def of_sandbox(server: TestServer, action: str, charge: str) -> Iterator[Valid]:
+    bodies = {"/v1/charges": {"amount": 1, "currency": "EUR", "token": "tok_ok", "reference": "r", "return_url": ""}}
+    bodies |= {"/v1/tokens": {"card": "4242"}, action: {"decision": "refuse"}}
+    for route in server.app.router.routes():
+        assert route.resource is not None
+        path = re.sub(r"\{\w+\}", charge, route.resource.canonical.replace("/actions/{action}", action))
+        fields = bodies.get(path, {"amount": 1, "currency": "EUR"}) if route.method in ("POST", "PUT") else None
+        names, key = ["key", "limit", "starting_after"], {"Authorization": f"Bearer {API_KEY}"}
+        yield Valid(cast(int, server.port), route.method, path, key, names, fields, is_form=path == action)
+
+
+async def of_pages(visitor: Visitor, *addresses: str) -> AsyncIterator[Valid]:
+    for address in addresses:
+        await visitor.open(address)
+        port, cookie = cast(int, visitor.url.port), {"Cookie": f"shop={next(iter(visitor.session.cookie_jar)).value}"}
+        yield Valid(port, "GET", address, cookie, [*PAGE_PARAMETERS, "prefix", "key", "after"])
+        for form in sorted(visitor.forms() - {"erase", "sign-out"}):
+            yield Valid(port, "POST", address, cookie, PAGE_PARAMETERS, visitor.fields(form), is_form=True)
+
+
+async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
+    paid, shop = pages.paid, pages.paid.shop
+    order = await paid.placed()
+    await paid.paid(order, "tok_requires_action")
+    action = "/actions/" + (await paid.payment_becomes(order, "requires_action"))["action_url"].rpartition("/")[2]
+    found = [*of_sandbox(paid.psp, action, (await paid.charges())[0].id), Valid(node_port, "GET", "/livez")]
+    callers = [(await shop.register()).headers, paid.buyer.headers, (await shop.register(Role.ADMIN)).headers]
+    for client in (shop.users, shop.orders):
+        document = await (await client.get("/openapi.json")).json()
+        found += of_api(cast(int, client.port), document, callers, order["id"])
+        found += [Valid(cast(int, client.port), "GET", path) for path in ("/docs", "/readyz", "/problems/internal")]
+    customer = await (await pages.customer()).buy({"cup": 1})
+    own_order = customer.url.path
+    await customer.put_into_cart("pot")
+    for visitor, addresses in (
+        (await pages.guest(), "/ /products/cup /cart /sign-in /register /recovery /pictures/cup/small"),
+        (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),
+        (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/products/cup /staff/new-product "
+         "/staff/customers /staff/jobs /cluster/keys"),
+    ):  # fmt: skip
+        found += [one async for one in of_pages(visitor, *addresses.split())]
+    return found
+
+
+@pytest.fixture(autouse=True)
+def runner_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It refuses some requests before the application sees them."""
+
+    async def make_runner(server: TestServer, **options: Any) -> BoundedRunner:
+        return BoundedRunner(server.app, auto_decompress=False, **options)
+
+    monkeypatch.setattr(TestServer, "_make_runner", make_runner)
+
+
+@pytest.fixture
+async def node_port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
+    """The HTTP port of a node, without the node."""
+    monkeypatch.setattr(node_http, "registry_of", lambda _node: None)
+    door = node_http.HttpDoor(system_environment(asyncio.get_running_loop()), cast(Any, None), RecordingLog())
+    await door.start("127.0.0.1:0")
+    yield int(door.address.rpartition(":")[2])
+    await door.stop()
+
+
+async def test_no_request_gets_an_internal_error(pages: Pages, node_port: int, request: pytest.FixtureRequest) -> None:
+    valid = await valid_requests(pages, node_port)
+    ports = sorted({one.port for one in valid})
+    failures = []
+    for seed, chance in effort_of(request.config).cases(1000):
+        port = chance.choice(ports)
+        sent = chance.choice([one for one in valid if one.port == port]).spoiled(chance)
+        status = await status_of(port, sent)
+        if not 200 <= status < 500:
+            failures.append(f"case --seed {seed}: {status} for {re.sub(rb'[!-~]{200,}', b'(long)', sent)[:500]!r}")
+    assert not failures, "\n".join(failures[:20])
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        b'"id":"%b"' % (b"x" * 60_000), b'"id":""', b'"id":"a","id":"b"',
+        b'"id":"a","x":' + b"[" * 30_000 + b"]" * 30_000,
+    ],
+    ids=["long", "empty", "twice", "deep"],
+)  # fmt: skip
+async def test_a_signed_webhook_with_a_hostile_body_is_refused(pages: Pages, members: bytes) -> None:
+    body = b'{%b,"type":"charge.updated","key":"1:1:authorise","charge":"ch_1","created_ms":1}' % members
+    headers = {SIGNATURE_HEADER: sign([WEBHOOK_SECRET.encode()], body, time.time())}
+    answer = await pages.paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+    assert (answer.status, (await answer.json(content_type=None))["code"]) == (400, "invalid_webhook")

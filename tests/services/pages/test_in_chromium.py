@@ -1,0 +1,150 @@
+"""The pages of `make run` in a real browser."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Page, Response, expect
+
+from tests.services.pages import journeys
+from tests.services.pages.journeys import Person
+from tests.services.pages.running import NARROW, NO_CHROMIUM, WIDE, Running, chromium, running
+
+pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
+
+BYTES_MAX, REQUESTS_MAX = 100_000, 3
+SALES_MAX = 5  # on a very busy machine, the pieces may be gone before the browser has pressed the button
+_LOADED_AXE = Axe("undefined")  # for a page that has its script already
+# Marks the controls that a mouse can use. The mark goes when the control gets the focus and shows that.
+MARK_CONTROLS = """() => {
+  const controls = [...document.querySelectorAll("a, button, summary, input, select, textarea")].filter(
+    (one) => one.checkVisibility() && !one.disabled && !(one.type === "radio" && !one.checked));
+  window.unreached = new Set(controls);
+  document.addEventListener("focusin", ({ target }) => {
+    if (getComputedStyle(target).outlineStyle !== "none") window.unreached.delete(target);
+  });
+  return controls.length + 3 * document.querySelectorAll("[type=date]").length;
+}"""
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    with running(tmp_path_factory.mktemp("make-run")) as shop:
+        yield shop
+
+
+@pytest.fixture
+def shop(started: Running) -> Iterator[Running]:
+    yield started
+    for context in started.browser.contexts:
+        context.close()
+
+
+@pytest.mark.parametrize(("has_script", "by_keyboard"), [(True, True), (False, False)], ids=["keyboard", "no-script"])
+def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_keyboard: bool) -> None:
+    customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))
+    journeys.register(customer)
+    journeys.find(customer, "demo-cup", 2)
+    journeys.fill_in_checkout(customer, "3-D Secure")
+    journeys.order(customer)
+    journeys.confirm_at_bank(customer)
+
+    journeys.sign_in(staff, shop)
+    journeys.open_order(staff, customer)
+    journeys.ship(staff)
+    customer.sees("#waits", "on its way with Royal Mail")
+    staff.press("Mark as delivered")
+    staff.type({"A note": "Half a sentence"})
+    journeys.return_one_piece(customer)
+    staff.sees("#waits", "approve or reject")
+    if has_script:  # the page has changed around the field
+        expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
+        expect(staff.page.get_by_label("A note")).to_be_focused()
+    staff.type({"Message": "Please send it"}, staff.unfold("Approve"))
+    staff.press("Approve the return")
+    staff.type({"Message": "It is as new"}, staff.unfold("Receive the goods"))
+    staff.press("Receive and refund")
+    staff.type({"Amount": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
+    staff.press("Send the refund")
+    customer.sees("#sums", "€15.00")
+    customer.sees("#waits", "Nothing is left to do")
+
+    staff.press("A cup")
+    before = int(staff.page.locator("#on-hand").inner_text())
+    staff.type({"Pieces to add": "5", "Reason": "A delivery"})
+    staff.press("Change the stock")
+    expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
+
+
+def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
+    page = shop.window()
+    for _ in range(SALES_MAX):
+        term = journeys.sell_and_kill(Person(page))
+        left_after_the_kill = int(page.locator("#sale-left").inner_text())
+        assert page.get_by_role("alert").count() == 0
+        expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
+        assert page.locator("#sale-state").inner_text() == "The sale is over: 500 sold, 0 left, 0 oversold."
+        expect(page.locator("#health")).to_contain_text("All nodes are up")
+        if left_after_the_kill and int(page.locator("#term").inner_text()) > term:
+            return
+    pytest.fail("the leader never died during a sale")
+
+
+def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Running) -> None:
+    pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
+    window, plain = shop.window(), shop.window(java_script_enabled=False)
+    answers: list[Response] = []
+    faults: list[str] = []
+    window.on("response", lambda answer: answers.append(answer) if "/pictures/" not in answer.url else None)
+    window.on("pageerror", lambda error: faults.append(str(error)))
+    window.on(
+        "console", lambda said: faults.append(said.text) if said.type == "error" and "404" not in said.text else None
+    )
+    network = window.context.new_cdp_session(window)
+    network.send("Network.enable")
+    network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # each page is a first sight
+    for name, (person, address) in pages.items():
+        for one in (window, plain):
+            one.context.clear_cookies()
+            one.context.add_cookies(person.page.context.cookies() if person else [])  # type: ignore[arg-type]
+        answers.clear()
+        window.goto(address)
+        first_event = 0
+        if window.locator("script").count():
+            expect(window.get_by_text("Live", exact=True)).to_be_visible()
+            first_event = len(answers[0].body())  # the stream begins with the same page
+        weight = first_event + sum(len(answer.body()) for answer in answers[:2])
+        if len(answers) > REQUESTS_MAX or weight >= BYTES_MAX:
+            faults.append(f"{name} has {weight} bytes in {[answer.url for answer in answers]}")
+        plain.goto(address)
+        if controls_of(plain) != controls_of(window):
+            faults.append(f"{name} has other controls without JavaScript")
+        faults += [f"{name}: {fault}" for fault in faults_of(window)]
+        plain.goto("about:blank")
+    assert faults == []
+
+
+def controls_of(page: Page) -> list[str]:
+    names = page.locator("a[href], button, summary").filter(visible=True).all_inner_texts()
+    return [name for name in names if name != "Refresh"]
+
+
+def faults_of(page: Page) -> Iterator[str]:
+    """Open all forms of a page. Yield what the keyboard cannot reach, what does not fit, and what axe finds."""
+    page.evaluate("document.querySelectorAll('details').forEach((one) => one.open = true)")
+    for _ in range(page.evaluate(MARK_CONTROLS)):
+        page.keyboard.press("Tab")
+    for control in page.evaluate("[...window.unreached].map((one) => one.outerHTML)"):
+        yield f"Tab does not reach {control}"
+    # The dark colours and the narrow layout change only what these rules look at.
+    again = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
+    for scheme, size, rules, axe in (("dark", NARROW, again, Axe()), ("light", WIDE, {}, _LOADED_AXE)):
+        page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
+        page.set_viewport_size(size)  # type: ignore[arg-type]
+        if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
+            yield f"it is wider than {size['width']} pixels"
+        for found in axe.run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]:
+            yield f"{scheme}: {found['impact']}: {found['id']} at {[node['html'] for node in found['nodes']][:3]}"

@@ -1,0 +1,91 @@
+"""Texts, money, addresses and plots, without a server."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, date
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from services.contracts.addresses import COUNTRIES, PostalAddress
+from services.contracts.states import MACHINES
+from services.orders.staff.search import WaitsFor
+from services.pages import plots, wording
+from services.pages.reader import LANGUAGES, Reader
+from tests.services.pages import catalogue
+
+
+@pytest.mark.parametrize("language", LANGUAGES[1:])
+def test_each_text_is_translated_with_its_values(language: str) -> None:
+    known = catalogue.translated(language)
+    assert set(known) == set(catalogue.messages()), "run: python -m tests.services.pages.catalogue"
+    for message, text in known.items():
+        assert text, f"{language}.po lacks a translation of: {message}"
+        assert sorted(re.findall(r"%(?:\(\w+\)s)?", text)) == sorted(re.findall(r"%(?:\(\w+\)s)?", message))
+
+
+def test_each_state_and_each_work_list_has_a_name() -> None:
+    assert {transition.target for machine in MACHINES for transition in machine.transitions} <= set(wording.STATES)
+    assert set(WaitsFor) == set(wording.WORK_LISTS)
+
+
+@pytest.mark.parametrize(
+    ("header", "chosen", "language", "money"),
+    [
+        ("", "", "en", "€1,234.50"),
+        ("fr;q=0.2, de-AT;q=0.9, zh;q=0.5", "", "zh", "€\xa01.234,50"),
+        ("zh;q=0, en-ZZ", "", "en", "€1,234.50"),
+        ("zh-Hans-CN", "en", "en", "€1,234.50"),
+        ("*, ../../etc, xx;q=1.0.0, root, und", "no such", "en", "€1,234.50"),
+    ],
+)
+def test_the_browser_names_the_language_and_the_formats(header: str, chosen: str, language: str, money: str) -> None:
+    reader = Reader(header, chosen, UTC)
+    assert (reader.language, reader.money(123450, "EUR")) == (language, money)
+
+
+@pytest.mark.parametrize(
+    ("text", "currency", "amount"),
+    [
+        ("12.5", "EUR", 1250), ("12,50", "EUR", 1250), ("１２", "EUR", 1200), ("1.250", "KWD", 1250), ("7", "JPY", 7),
+        ("1,250", "EUR", None), ("1,250", "KWD", None), ("7.5", "JPY", None), ("-1", "EUR", None), ("1e3", "EUR", None),
+    ],
+)  # fmt: skip
+def test_an_amount_is_read_exactly_or_not_at_all(text: str, currency: str, amount: int | None) -> None:
+    assert Reader("en", "", UTC).parse_amount(text, currency) == amount
+
+
+def test_an_amount_in_a_form_is_read_back_in_each_locale() -> None:
+    for tag in ("en", "de", "fr-CH", "ar-EG", "fa", "zh"):
+        reader = Reader(tag, "", UTC)
+        for currency in ("EUR", "JPY", "KWD", "CLF"):
+            for amount in (0, 5, 1250, 10**12):
+                assert reader.parse_amount(reader.amount(amount, currency), currency) == amount
+
+
+def test_an_address_has_the_order_of_its_country_and_loses_no_part() -> None:
+    def lines(tag: str, country: str) -> list[str]:
+        return Reader(tag, "", UTC).address(
+            PostalAddress("Name", "One", "Two", "12345", "City", "Region", country, "+1")
+        )
+
+    assert lines("en", "US") == ["Name", "One", "Two", "City, Region 12345", "United States", "+1"]
+    assert lines("en", "DE")[3] == "12345 City"
+    assert lines("zh", "CN") == ["12345", "RegionCity", "One", "Two", "Name", "中国", "+1"]
+    for country in COUNTRIES:
+        assert all(part in " ".join(lines("en", country)) for part in ("Name", "Two", "12345", "City", "Region"))
+
+
+def test_a_day_follows_the_shops_time_zone() -> None:
+    reader, short_day = Reader("en-GB", "", ZoneInfo("Europe/Berlin")), date(2026, 3, 29)
+    assert (reader.midnight(short_day), reader.midnight(short_day, 1)) == (
+        "2026-03-29T00:00:00+01:00",
+        "2026-03-30T00:00:00+02:00",
+    )
+    assert reader.moment("2026-12-31T23:30:00.000Z") == "1 Jan 2027 00:30"
+
+
+def test_a_curve_has_a_gap_where_the_store_did_not_answer() -> None:
+    plot = plots.curve([(0, 0), (1, 30), (2, None), (4, 20)], 0, 4, marks=[1, 9])
+    assert (plot.top, plot.line, plot.marks) == (40, "M0 100L250 25h0M1000 50h0", (250,))

@@ -1,0 +1,142 @@
+"""Attacks on the pages, and the life of the cookie."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from yarl import URL
+
+from services.pages import visit
+from services.pages.cluster.controls import Sale
+from services.shared.web.tokens import Role
+from services.users.service import rotate_keys
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
+
+
+async def test_another_site_cannot_send_a_form(pages: Pages) -> None:
+    victim, thief = await pages.customer(), await pages.guest()
+    good = (await victim.open("/products/cup")).fields("add")
+    stolen = (await thief.open("/products/cup")).fields("add")
+    url = victim.url
+    for fields, site in ((stolen, "same-origin"), ({**good, "form_token": "é"}, "none"), (good, "same-site")):
+        assert (await victim.request("POST", url, data=fields, headers={"Sec-Fetch-Site": site})).status == 403
+    assert "Your cart is empty" in (await victim.open("/cart")).text()
+    async with aiohttp.request("POST", url, data=good) as without_cookie:
+        assert (without_cookie.status, without_cookie.cookies) == (403, {})  # a new cookie would sign the victim out
+    for address in ("//example.com", "/\\example.com", "https://example.com", "/\t/example.com"):
+        await victim.request("GET", url.with_path("/sign-in").with_query(next=address))
+        fields = victim.fields("sign-in", {"email": "customer-1@example.com", "password": PASSWORD})
+        await victim.request("POST", victim.url, data=fields, allow_redirects=False)
+        assert victim.headers is not None
+        assert victim.headers["Location"] == "/"
+
+
+async def test_the_words_of_a_stranger_never_become_a_script(pages: Pages) -> None:
+    customer, staff = await pages.customer(name=SCRIPT), await pages.staff()
+    await (await customer.put_into_cart("cup")).open("/checkout")
+    await customer.submit("order", {**ADDRESS, "line1": SCRIPT, "city": "%N %A"})
+    await customer.submit("cancel", {"reason": SCRIPT})
+    for address in (f"/staff{customer.url.path}", "/staff/customers", str(URL("/").with_query(q=SCRIPT))):
+        await staff.open(address)
+        assert SCRIPT in staff.text()
+        assert "<script>" not in staff.html
+        assert staff.headers is not None
+        assert "default-src 'none'; script-src 'sha256-" in staff.headers["Content-Security-Policy"]
+
+
+async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> None:
+    order = await pages.paid.placed()
+    visitors = [await pages.guest(), await pages.customer(), await pages.staff(), await pages.staff(Role.ADMIN)]
+    for path, expected in {
+        f"/orders/{order['id']}": [303, 404, 200, 200],
+        f"/staff/orders/{order['id']}": [303, 403, 200, 200],
+        "/cluster": [303, 403, 200, 200],
+        "/cluster/keys?prefix=stock/cup/": [303, 403, 403, 200],
+        "/cluster/keys?key=stock/cup/on_hand": [303, 403, 403, 200],
+        f"/cluster/keys?key=order-address/{order['id']}": [303, 403, 403, 404],
+    }.items():
+        for visitor, status in zip(visitors, expected, strict=True):
+            for accept in ("text/html", "text/event-stream"):
+                url = pages.server.make_url(path)
+                async with visitor.session.get(url, allow_redirects=False, headers={"Accept": accept}) as answer:
+                    assert answer.status == status, (path, accept)
+    _, customer, staff, _ = visitors
+    assert not (await customer.open("/")).page.select("a[href^='/staff'], a[href^='/cluster']")
+    assert (await staff.open("/cluster")).forms() == set()
+    assert not staff.page.select("#entries")
+    forged = {**staff.fields("sign-out"), "do": "kill", "node": "n1"}
+    assert (await staff.request("POST", staff.url, data=forged)).status == 400
+
+
+async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(pages: Pages) -> None:
+    class NoSale:
+        async def sale(self) -> Sale | None:
+            return None
+
+        async def close(self) -> None:
+            return None
+
+    await pages.serve(lambda store: NoSale())
+    guest = await pages.guest()
+    assert "sale" in (await guest.open("/cluster")).forms()
+    assert (await guest.open("/cluster", Host="rebound.example.com:8000")).status == 421
+
+
+async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    customer = await pages.customer()
+    (cookie,) = customer.session.cookie_jar
+    assert (cookie["httponly"], cookie["samesite"], "eyJ" in cookie.value[:20]) == (True, "Lax", False)
+    async with aiohttp.request("GET", customer.url / "account", cookies={"shop": cookie.value[:-8]}) as damaged:
+        assert damaged.url.path == "/sign-in"
+    await rotate_keys(pages.store, drop_old=True)
+    assert (await customer.open("/account")).url.path == "/account"
+    fields = (await customer.open("/products/cup")).fields("add")
+    monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 590))
+    # The new cookie comes before any other work is done.
+    async with customer.session.get(customer.url) as first, customer.session.get(customer.url) as second:
+        assert ([one.status for one in first.history], second.history) == ([307], ())
+    monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 1180))
+    await customer.request("POST", customer.url, data=fields)
+    assert customer.text(".count") == "1"
+
+    await pages.serve(public_url="https://shop.example.com")
+    async with aiohttp.request("GET", pages.server.make_url("/")) as answer:
+        assert answer.cookies["__Host-shop"]["secure"]
+
+
+async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    paths = ["/", "/products/cup", "/staff", "/staff/orders", "/staff/products", "/staff/customers", "/cluster/keys"]
+    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "key", "prefix", "lang"]
+    for value in ("%00", "%ff%fe", "9999-12-31", "x" * 600, "%0d%0aX:y", "%5Cx"):
+        for path in paths:
+            url = URL(f"{pages.server.make_url(path)}?{'&'.join(f'{name}={value}' for name in names)}", encoded=True)
+            assert (await admin.request("GET", url)).status in (200, 400, 404), url
+    for path in ("/orders/" + "9" * 40, "/nothing/here", "//example.com?lang=zh", "/pictures/cup/small"):
+        await admin.request("GET", URL(f"{str(pages.server.make_url('')).rstrip('/')}{path}"))
+        assert (admin.status in (200, 404), admin.url.host) == (True, "127.0.0.1")
+    fields = (await admin.open("/products/cup")).fields("add")
+    for change in ({"quantity": "1e3"}, {"quantity": "-1"}, {"quantity": "9" * 16}, {"key": "a\nb"}, {"do": ""}):
+        assert (await admin.request("POST", admin.url, data=fields | change)).status in (400, 422), change
+    assert (await admin.request("POST", admin.url, data=fields | {"quantity": "1" * 70_000})).status == 413
+
+
+async def test_the_stream_of_an_order_sends_its_page_again(pages: Pages) -> None:
+    customer = await (await pages.customer()).buy({"cup": 1})
+    await customer.waits_for("Paid €12.50", "#sums")
+    async with customer.session.get(customer.url, headers={"Accept": "text/event-stream"}) as stream:
+        assert b"Waiting for the carrier" not in await stream.content.readuntil(b"\n\n")
+        parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "1"}
+        await pages.paid.did(pages.paid.staff, f"/v1{customer.url.path}/shipments", parcel)
+        async with asyncio.timeout(PATIENCE_S):
+            while b"Waiting for the carrier" not in await stream.content.readuntil(b"\n\n"):
+                assert not stream.content.at_eof()

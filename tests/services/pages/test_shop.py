@@ -1,0 +1,164 @@
+"""The shop, as a customer without JavaScript uses it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+
+from services.pages.cookie import GUEST_LINES_MAX
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+
+async def orders_in(pages: Pages) -> list[dict[str, object]]:
+    return list((await pages.paid.get("/v1/orders", pages.paid.staff))["data"])
+
+
+async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_be_replaced(pages: Pages) -> None:
+    guest = await pages.guest()
+    await guest.put_into_cart("cup", 2)
+    await guest.put_into_cart("CUP", 1)
+    await guest.put_into_cart("pot", 6)
+    assert "not enough pieces in stock" in guest.text()
+    assert not guest.page.select("[value=checkout]")
+    await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
+    await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
+    await guest.open(str(guest.page.select("a[href^='/register']")[0]["href"]))
+    await guest.submit("register", {"name": "Ada", "age": 36, "email": "zoë@example.com", "password": PASSWORD})
+    assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
+
+    await guest.submit("order", {**ADDRESS, "phone": "12", "card": "tok_declined"}, 422)
+    assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["phone"]
+    await guest.submit("order", {"phone": ""})  # all other fields have kept their values
+    await guest.waits_for("The bank declined the card")
+    assert "Waiting for you" in guest.text("#waits")
+    await guest.submit("pay", {"card": "tok_ok"})
+    await guest.waits_for("Pieces to pack and ship: 3", "#waits")
+    assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")
+    await guest.submit("cancel", {"reason": "a mistake"})
+    await guest.waits_for("Cancelled", "#state")
+    assert guest.forms() == set()
+    assert "Your cart is empty" in (await guest.open("/cart")).text()
+    assert "12 Bell Yard" in (await guest.open("/account/addresses")).text()
+
+
+async def test_a_double_click_orders_once_and_a_new_price_is_not_charged(pages: Pages) -> None:
+    customer = await (await pages.customer()).put_into_cart("cup")
+    await customer.open("/checkout")
+    await pages.paid.shop.stock(pages.paid.staff, "cup", 1, price=1500)
+    await customer.submit("order", ADDRESS, 409)
+    assert "Check the new total" in customer.text("[role=alert]")
+    assert await orders_in(pages) == []
+
+    fields, url = customer.fields("order"), customer.url
+    await asyncio.gather(*(customer.request("POST", url, data=fields) for _ in range(3)))
+    await customer.request("POST", url, data={**fields, "late": "so that only the idempotency key protects"})
+    await customer.waits_for("Paid €15.00", "#sums")
+    assert len(await orders_in(pages)) == len(await pages.paid.charges()) == 1
+    assert len((await customer.open("/account/addresses")).page.select("address")) == 1
+
+
+async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pages) -> None:
+    guest = await (await pages.guest()).open("/register")
+    fields = guest.fields("register", {"name": "Ada", "age": 36, "email": "ada@example.com", "password": PASSWORD})
+    url = guest.url
+    await asyncio.gather(*(guest.request("POST", url, data=fields, allow_redirects=False) for _ in range(2)))
+    assert guest.status == 303
+    assert (await guest.request("POST", url, data=fields)).status == 200  # this click already has the new cookie
+    stranger = await (await pages.guest()).open("/register")
+    assert (await stranger.request("POST", url, data=fields)).status == 403
+
+    fields, url = (await guest.open("/products/cup")).fields("add"), guest.url
+    await asyncio.gather(*(guest.request("POST", url, data=fields) for _ in range(2)))
+    assert (await guest.open("/cart")).text(".count") == "1"
+
+
+async def test_a_cart_of_100_lines_is_sent_in_less_than_100_kb(pages: Pages) -> None:
+    customer, shop = await pages.customer(), pages.paid.shop
+    skus = [f"sku-{number}" for number in range(100)]
+    await asyncio.gather(*(shop.stock(pages.paid.staff, sku, 1) for sku in skus))
+    fields = (await customer.open("/products/cup")).fields("add")
+    for sku in skus:
+        await customer.request("POST", customer.url.with_path(f"/products/{sku}"), data=fields, allow_redirects=False)
+    async with customer.session.get(customer.url.with_path("/cart")) as answer:
+        assert (await answer.text()).count("pieces:") == 100
+        assert int(answer.headers["Content-Length"]) < 30_000
+
+
+async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages) -> None:
+    customer = await (await pages.customer()).put_into_cart("cup")
+    await customer.open("/checkout")
+    fields, working = customer.fields("order", ADDRESS), customer.url
+    await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is good for each process
+    await customer.request("POST", pages.server.make_url("/checkout"), data=fields)
+    assert customer.status == 503
+    again = {str(one["name"]): str(one["value"]) for one in customer.page.select("main input")}
+    assert again == fields
+    await customer.request("POST", working, data=again)
+    await customer.waits_for("Confirmed", "#state")
+
+
+async def test_the_fullest_cart_of_a_guest_fits_into_a_cookie(pages: Pages) -> None:
+    guest = await pages.guest()
+    fields = (await guest.open("/products/cup")).fields("add", {"quantity": 1_000_000})
+    for sku in (f"{number:064}" for number in range(GUEST_LINES_MAX + 1)):
+        await pages.paid.shop.stock(pages.paid.staff, sku, 1)
+        await guest.request("POST", guest.url.with_path(f"/products/{sku}"), data=fields, allow_redirects=False)
+    assert (guest.status, guest.text("[role=alert]")) == (409, "Sign in to put more products into the cart.")
+    assert 2000 < len(next(iter(guest.session.cookie_jar)).OutputString()) < 4096
+
+
+async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> None:
+    customer = await (await pages.customer("ada@example.com")).buy({"cup": 1})
+    other = await (await pages.guest(**{"User-Agent": "Mozilla/5.0 (X11; Linux) Firefox/140.0"})).sign_in(
+        "ada@example.com"
+    )
+    await customer.open("/account/addresses")
+    await customer.open(str(customer.page.select("a[href^='/account/addresses/']")[0]["href"]))
+    await customer.submit("save", {"city": "Leeds"})
+    assert "Leeds" in customer.text("address")
+    await customer.submit(next(name for name in customer.forms() if name.startswith("delete-")))
+    assert not customer.page.select("address")
+
+    await customer.open("/account/settings")
+    assert "Firefox, Linux" in customer.text("#sessions")
+    await customer.submit("profile", {"name": "Ada L"})
+    await customer.submit(next(name for name in customer.forms() if re.fullmatch("end-[0-9a-f]{32}", name)))
+    await other.open("/account")
+    await other.waits_for("Forgot your password?")
+    await customer.submit("password", {"old_password": "not this one", "new_password": "five red green bicycles"}, 403)
+    assert "bicycles" not in customer.html
+    await customer.submit("email", {"email": "new@example.com", "password": PASSWORD})
+    await customer.submit(
+        "confirm", {"token": (await pages.paid.shop.outbox.next("email-change")).text.split("\n\n")[2]}
+    )
+
+    await (await customer.open("/account/data")).submit("export")
+    exported = json.loads(customer.html)
+    assert ("new@example.com" in customer.html, len(exported["orders"]), exported["has_more_orders"]) == (
+        True,
+        1,
+        False,
+    )
+    await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
+    assert "Your account is erased" in customer.text()
+    assert (await customer.open("/account")).url.path == "/sign-in"
+
+
+async def test_a_forgotten_password_is_replaced(pages: Pages) -> None:
+    customer = await (await pages.customer("ada@example.com")).submit("sign-out")
+    await (await customer.open("/recovery")).submit("ask", {"email": "ada@example.com"})
+    token = (await pages.paid.shop.outbox.next("password-reset")).text.split("\n\n")[2]
+    await customer.submit("set", {"token": token, "password": " spaces count as well "})
+    await customer.sign_in("ada@example.com", " spaces count as well ")
+    assert (await customer.open("/account")).url.path == "/account"
+
+
+async def test_the_reader_chooses_the_language_and_the_browser_the_formats(pages: Pages) -> None:
+    german = await (await pages.guest(**{"Accept-Language": "de-DE,de;q=0.9,en;q=0.5"})).open("/?q=cup")
+    assert (german.text(".products strong"), german.text(".search button")) == ("12,50 €", "Search")
+    await german.open(str(german.page.select("a[hreflang=zh]")[0]["href"]))
+    assert (german.url.query_string, german.text(".search button")) == ("q=cup", "搜索")
+    assert (await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/cart")).text("h1") == "我的购物车"

@@ -1,0 +1,98 @@
+"""A browser without JavaScript, in a few lines. It sends only the forms and the fields that a page really has."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import aiohttp
+from bs4 import BeautifulSoup, Tag
+from yarl import URL
+
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import PASSWORD
+
+ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "postal_code": "WC2A 2JR", "country": "GB"}
+
+
+@dataclass
+class Visitor:
+    """After each request, the other fields are those of the page at which the browser has arrived."""
+
+    session: aiohttp.ClientSession
+    url: URL
+    status: int = 0
+    headers: Mapping[str, str] | None = None
+    html: str = ""
+
+    @property
+    def page(self) -> BeautifulSoup:
+        return BeautifulSoup(self.html, "html.parser")
+
+    def text(self, selector: str = "main") -> str:
+        return " ".join(" ".join(found.get_text(" ") for found in self.page.select(selector)).split())
+
+    def forms(self) -> set[str]:
+        return {str(form["id"]) for form in self.page.select("main form[id]")}
+
+    async def open(self, address: str = "", **headers: str) -> Visitor:
+        return await self.request("GET", self.url.join(URL(address)), headers=headers)
+
+    async def request(self, method: str, url: URL, **more: object) -> Visitor:
+        async with self.session.request(method, url, **more) as answer:  # type: ignore[arg-type]
+            self.url, self.status, self.headers = answer.url, answer.status, answer.headers
+            self.html = await answer.text()
+        return self
+
+    def fields(self, form_id: str, typed: Mapping[str, object] = {}) -> dict[str, str]:
+        """Return what a browser would send for a form. A value of None in `typed` clears a checkbox."""
+        controls = self._form(form_id).select("[name]")
+        assert set(typed) <= {one["name"] for one in controls}, f"the form {form_id} lacks one of {list(typed)}"
+        given = {str(one["name"]): value for one in controls if (value := _value(one)) is not None}
+        return {name: str(value) for name, value in {**given, **typed}.items() if value is not None}
+
+    async def submit(self, form_id: str, typed: Mapping[str, object] = {}, status: int = 200) -> Visitor:
+        target = self.url.join(URL(str(self._form(form_id).get("action", ""))))
+        await self.request("POST", target, data=self.fields(form_id, typed))
+        assert self.status == status, self.text()
+        return self
+
+    async def waits_for(self, words: str, selector: str = "main") -> None:
+        """Load the page again until it has these words."""
+
+        async def has_them() -> bool:
+            return words in (await self.open()).text(selector)
+
+        await until(has_them, PATIENCE_S, f"{words!r} at {self.url}", poll_s=0.05)
+
+    async def sign_in(self, email: str, password: str = PASSWORD) -> Visitor:
+        await self.open("/sign-in")
+        return await self.submit("sign-in", {"email": email, "password": password})
+
+    async def put_into_cart(self, sku: str, quantity: int = 1) -> Visitor:
+        await self.open(f"/products/{sku}")
+        return await self.submit("add", {"quantity": quantity})
+
+    async def buy(self, lines: Mapping[str, int], card: str = "tok_ok") -> Visitor:
+        for sku, quantity in lines.items():
+            await self.put_into_cart(sku, quantity)
+        await self.open("/checkout")
+        return await self.submit("order", {**ADDRESS, "card": card})
+
+    def _form(self, form_id: str) -> Tag:
+        form = self.page.find("form", id=form_id)
+        assert isinstance(form, Tag), f"{self.url} has no form {form_id}, only {self.forms()}: {self.text()}"
+        return form
+
+
+def _value(control: Tag) -> str | None:
+    if control.name == "button":  # only the one that is pressed is sent
+        return None
+    if control.name == "textarea":
+        return control.get_text()
+    if control.name == "select":
+        return str((control.select("option[selected]") or control.select("option"))[0]["value"])
+    if control.get("type") in ("checkbox", "radio"):
+        return str(control.get("value", "on")) if control.has_attr("checked") else None
+    return str(control.get("value", ""))

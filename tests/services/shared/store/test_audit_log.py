@@ -1,0 +1,165 @@
+"""The work of staff is in the audit log, with the values before and after."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from services.orders.catalogue.records import Product
+from services.shared.store.audit_log import AUDIT, TEXT_CHARS_MAX, about, difference, outline_entry
+from services.shared.web.tokens import Role
+from services.tools.audit.recorded_changes import Present, Trail
+from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.services.users.test_recovery import no_jobs
+
+CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
+ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+
+
+async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
+    """Return the entries that a query finds, the oldest first, without the looks at the log itself."""
+    answer = await shop.users.get("/v1/audit", params={"limit": 100, **query}, headers=admin.headers)
+    assert answer.status == 200, await answer.text()
+    return [entry for entry in reversed((await answer.json())["data"]) if entry["action"] != "read_audit"]
+
+
+async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
+    answer = await shop.orders.put("/v1/products/cup", json={**CUP, **fields}, headers=staff.headers)
+    assert answer.status in (200, 201), await answer.text()
+
+
+async def test_a_price_that_was_0_for_a_moment_leaves_a_trace(shop: Shop) -> None:
+    admin, sam = await shop.admin(), await shop.staff()
+    await put_cup(shop, sam)
+    await shop.orders.post("/v1/products/cup/stock", json={"delta": 5, "reason": "delivery"}, headers=sam.once())
+    await put_cup(shop, sam, price=0)
+    order = await (await shop.order(sam, {"cup": 1})).json()
+    await put_cup(shop, sam)
+    of_cup = await log(shop, admin, about="products/cup")
+    assert [(one["action"], one["before"].get("price"), one["after"].get("price")) for one in of_cup] == [
+        ("put_product", None, 1250), ("adjust_stock", None, None), ("put_product", 1250, 0), ("put_product", 0, 1250),
+    ]  # fmt: skip
+    assert {(one["actor"], one["target"]) for one in of_cup} == {(sam.id, "products/cup")}
+    assert of_cup[1]["after"]["delta"] == 5
+    ordered = (await log(shop, admin, about=f"staff/{sam.id}"))[-2]
+    assert (ordered["action"], ordered["target"]) == ("place_order", f"orders/{order['id']}")
+
+
+async def test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer(shop: Shop) -> None:
+    admin, sam, ada = await shop.admin(), await shop.staff(), await shop.register()
+    await shop.stock(sam, "cup", 9)
+    order = await (await shop.order(ada, {"cup": 2}, ship_to=ADDRESS)).json()
+    of_order = f"/v1/orders/{order['id']}"
+    for path in (of_order, f"{of_order}/details", f"{of_order}/ship-to", f"/v1/orders?user_id={ada.id}"):
+        assert (await shop.orders.get(path, headers=sam.headers)).status == 200
+        assert (await shop.orders.get(path.partition("/details")[0], headers=ada.headers)).status == 200
+    for path in ("/v1/users", f"/v1/users/{ada.id}", f"/user/{ada.id}"):
+        assert (await shop.users.get(path, headers=sam.headers)).status == 200
+    body = {"reason": "Ada King called"}
+    assert (await shop.orders.post(f"{of_order}/cancel", json=body, headers=sam.once())).status == 200
+    entries = await log(shop, admin, about=f"users/{ada.id}")
+    assert [one["action"] for one in entries] == [
+        "read_order_details", "read_ship_to", "list_orders", "list_users", "read_account", "read_user", "cancel_order",
+    ]  # fmt: skip
+    cancelled = entries[-1]
+    assert (cancelled["actor"], cancelled["subject"]) == (sam.id, ada.id)
+    assert (cancelled["before"]["state"], cancelled["after"]["state"]) == ("pending_payment", "cancelled")
+    assert "King" not in str(entries)
+    assert "Bell Yard" not in str(entries)
+    assert [one["action"] for one in await log(shop, admin, about=f"orders/{order['id']}")] == [
+        "read_order_details", "read_ship_to", "cancel_order",
+    ]  # fmt: skip
+
+
+async def test_a_look_at_the_log_is_a_look_at_those_whom_it_names(shop: Shop) -> None:
+    admin, ada, bob = await shop.admin(), await shop.register(), await shop.register()
+    looks = [{"about": f"users/{ada.id}"}, {"user": ada.id}, {"action": "registered"}, {"about": "products/cup"}]
+    for query in looks:
+        await log(shop, admin, **query)
+    for person, count in ((ada, 3), (bob, 1)):
+        found = await shop.store.range(prefix=about(f"users/{person.id}"), keys_only=True)
+        assert len(found.records) == count
+
+
+async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
+    admin, sam, eve = await shop.admin(), await shop.staff(), await shop.staff()
+    for price, staff in ((1, sam), (2, eve), (3, sam), (4, eve), (5, eve)):
+        await put_cup(shop, staff, price=price)
+
+    def prices(entries: list[Any]) -> list[int]:
+        return [one["after"]["price"] for one in entries]
+
+    all_of_cup = await log(shop, admin, about="products/cup")
+    assert prices(all_of_cup) == [1, 2, 3, 4, 5]
+    assert prices(await log(shop, admin, about="products/cup", user=eve.id)) == [2, 4, 5]
+    assert prices(await log(shop, admin, action="put_product")) == [1, 2, 3, 4, 5]
+    assert await log(shop, admin, about=f"staff/{sam.id}", action="adjust_stock") == []
+    third = all_of_cup[2]["at"]
+    assert 3 in prices(await log(shop, admin, about="products/cup", since=third))
+    assert 1 not in prices(await log(shop, admin, about="products/cup", since=third))
+    assert prices(await log(shop, admin, action="put_product", until=third))[:2] == [1, 2]
+    assert await log(shop, admin, since="2050-01-01T00:00:00Z") == []
+    # In pages of one, also where only some entries match.
+    seen, cursor = [], {}
+    while True:
+        query = {"about": "products/cup", "user": sam.id, "limit": 1, **cursor}
+        page = await (await shop.users.get("/v1/audit", params=query, headers=admin.headers)).json()
+        seen += prices(page["data"])
+        if not page["has_more"]:
+            break
+        cursor = {"starting_after": page["next_cursor"]}
+    assert seen == [3, 1]
+    for wrong in ({"since": "2026-02-30T00:00:00Z"}, {"about": "cup"}, {"action": "?"}):
+        answer = await shop.users.get("/v1/audit", params=wrong, headers=admin.headers)
+        await problem(answer, 400, "invalid_parameter")
+
+
+async def test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased(shop: Shop) -> None:
+    admin, sam, ada = await shop.admin(), await shop.register(Role.STAFF), await shop.register()
+    await put_cup(shop, sam, price=0)
+    assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.headers)).status == 200
+    before = await log(shop, admin, about=f"staff/{sam.id}")
+    assert [one["action"] for one in before] == ["put_product", "read_account"]
+    for person in (sam, ada):
+        body = {"password": PASSWORD}
+        assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.headers)).status == 200
+    assert await no_jobs(shop.store)
+    assert await log(shop, admin, about=f"staff/{sam.id}") == before
+
+
+async def test_an_entry_is_small_however_long_the_texts_are(shop: Shop) -> None:
+    sam = await shop.staff()
+    for sign in "ĂŐ":
+        await put_cup(shop, sam, name=sign * 200, description=sign * 2000, category="a" * 64)
+    entries = (await shop.store.range(prefix=AUDIT)).records
+    assert max(len(record.value) for record in entries) < 4000
+    assert outline_entry(entries[0].value).after["description"] == "Ő" * TEXT_CHARS_MAX
+
+
+def test_a_difference_has_only_fields_that_changed() -> None:
+    cup = Product("cup", "A cup", 1250, "EUR", 1)
+    cheap = msgspec.structs.replace(cup, price=0, updated_ms=2)
+    assert difference(cup, cheap, ("name", "price", "owner")) == ({"price": 1250}, {"price": 0})
+    assert difference(None, cup, ("name", "price")) == ({}, {"name": "A cup", "price": 1250})
+
+
+def trail_of(*changes: tuple[int | None, int], old: int = 0, unrecorded: int = 0) -> Trail:
+    trail = Trail()
+    trail.unrecorded = unrecorded
+    for number, (before, after) in enumerate(changes):
+        trail.add(before, after, is_old=number < old)
+    return trail
+
+
+def test_the_auditor_notices_a_missing_entry() -> None:
+    there_and_back = trail_of((None, 5), (5, 0), (0, 5))
+    assert there_and_back.leads_to(Present(5, is_recorded=True))
+    assert not there_and_back.leads_to(Present(1, is_recorded=True))
+    assert not trail_of((None, 5), (0, 5)).leads_to(Present(5, is_recorded=True))
+
+
+def test_the_auditor_knows_that_commands_of_the_operator_write_no_entries() -> None:
+    assert trail_of((None, 5), (0, 5), unrecorded=1).leads_to(Present(5, is_recorded=True))
+    assert trail_of((None, 5)).leads_to(Present(7, is_recorded=False))
+    assert trail_of((None, 5), (6, 7), old=1).leads_to(Present(7, is_recorded=True))

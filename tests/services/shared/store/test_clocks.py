@@ -1,0 +1,42 @@
+"""A service whose clock is wrong says so."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from structlog.testing import capture_logs
+
+import kvstore
+from services.shared.store import clocks
+from services.shared.store.clocks import compare_clocks, until_clock_is_right
+from services.shared.store.ids import now_ms
+
+
+@pytest.mark.parametrize("ahead_h", [0, -24, 24])
+async def test_a_clock_that_is_wrong_by_a_day_is_reported(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, ahead_h: int
+) -> None:
+    monkeypatch.setattr(clocks, "now_ms", lambda: now_ms() + ahead_h * 3_600_000)
+    with capture_logs() as logs:
+        await compare_clocks(store)
+    assert [round(line["ahead_of_nodes_s"] / 3600) for line in logs] == ([ahead_h] if ahead_h else [])
+
+
+async def test_a_worker_waits_until_its_clock_is_right(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, all new orders would expire before anybody can pay them."""
+    ahead_ms, looked = 24 * 3_600_000, asyncio.Event()
+
+    def clock() -> int:
+        looked.set()
+        return now_ms() + ahead_ms
+
+    monkeypatch.setattr(clocks, "now_ms", clock)
+    monkeypatch.setattr(clocks, "_AGAIN_S", 0.01)
+    waiting = asyncio.create_task(until_clock_is_right(store))
+    for _ in range(2):
+        looked.clear()
+        await looked.wait()
+    assert not waiting.done()
+    ahead_ms = 0
+    await waiting

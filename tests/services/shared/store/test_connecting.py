@@ -1,0 +1,58 @@
+"""A service remembers its cluster outside the store."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import kvstore
+from services.__main__ import main
+from services.shared.store.connecting import connect_service
+from tests.fakes.server import FakeCluster
+
+
+async def test_a_service_that_starts_again_refuses_another_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KVSTORE_CLUSTER_FILE")
+    async with FakeCluster(1, cluster_id="ours") as ours, connect_service(ours.endpoints) as store:
+        await store.get(b"order")
+    assert (tmp_path / "data" / "cluster-id").read_text() == "ours\n"
+    async with FakeCluster(1, cluster_id="empty") as empty, connect_service(empty.endpoints) as store:
+        with pytest.raises(kvstore.Refused) as caught:
+            await store.get(b"order")
+    assert caught.value.code == "wrong_cluster"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["audit"],
+        ["rotate-master-key"],
+        ["rotate-keys", "--drop-old"],
+        ["create-staff", "--role", "admin", "--email", "ada@shop.example"],
+    ],
+    ids=lambda command: command[0],
+)
+async def test_a_command_does_not_report_success_from_another_cluster(
+    command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "id").write_text("ours\n")
+    monkeypatch.setenv("KVSTORE_CLUSTER_FILE", str(tmp_path / "id"))
+    monkeypatch.setenv("STAFF_PASSWORD", "a long word for tests")
+    async with FakeCluster(1, cluster_id="empty") as empty:
+        result = await asyncio.to_thread(CliRunner().invoke, main, [*command, "--endpoints", empty.endpoints])
+    assert result.exit_code != 0
+    assert "echo empty >" in result.output
+
+
+async def test_a_command_begins_no_cluster_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KVSTORE_CLUSTER_FILE")
+    async with FakeCluster(1) as cluster, connect_service(cluster.endpoints, is_command=True) as store:
+        await store.get(b"order")
+    assert not (tmp_path / "data").exists()

@@ -1,0 +1,194 @@
+"""A full store: new things are refused with 503, what exists can be used and ended, and it recovers by itself."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import structlog
+from aiohttp import ClientResponse
+from aiohttp.test_utils import TestClient, TestServer
+
+import kvstore
+from kvstore.cli.history import forget_history
+from services.shared.store.refusals import is_passing, problem_of
+from services.shared.web.app import operators_app
+from services.shared.work import jobs
+from services.shared.work.jobs import JobRun, decode_job
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import PASSWORD, Shop, problem
+from tests.services.shared.work.test_work import all_done, count_of, counted, working
+from tests.stores import embedded_store
+
+QUOTA_BYTES = 2 * 1024 * 1024
+JUNK = b"junk/"
+
+
+@pytest.fixture
+async def store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
+    async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as client:
+        yield client
+
+
+async def fill(store: kvstore.Client, reserve: bool = False) -> None:
+    """Put records until the store refuses. With `reserve`, also use up the room for requests that end something."""
+    lease = (await store.grant_lease(600)).lease if reserve else 0
+
+    async def put_many() -> None:
+        for number in range(1000):
+            await store.put(b"%b%d" % (JUNK, number), bytes(100_000), lease=lease)
+
+    with pytest.raises(kvstore.Refused, match="quota_exceeded"):
+        await put_many()
+
+
+async def make_room(store: kvstore.Client) -> None:
+    """As an operator does it."""
+    await store.delete_prefix(JUNK)
+    await forget_history(store)
+
+    async def is_over() -> bool:
+        return not (await store.status()).alarms
+
+    await until(is_over, PATIENCE_S, "the store has room")
+
+
+async def refused(answer: ClientResponse, code: str = "store_full") -> dict[str, Any]:
+    found = await problem(answer, 503, code)
+    assert found["retryable"]
+    assert int(answer.headers["Retry-After"]) > 0
+    return found
+
+
+async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: Shop, store: kvstore.Client) -> None:
+    staff, ada, bob = await shop.staff(), await shop.register(), await shop.customer()
+    await shop.stock(staff, "cup", 10)
+    order = await (await shop.order(ada, {"cup": 1})).json()
+    carts = [(await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"] for _ in range(2)]
+    assert (await shop.orders.put(f"{carts[0]}/lines/cup", json={"quantity": 1}, headers=ada.headers)).status == 200
+
+    await fill(store)
+    # New things that last are refused.
+    await refused(await shop.order(ada, {"cup": 1}, "k1"))
+    await refused(await shop.order(bob, {"cup": 1}, "k1"))
+    account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
+    await refused(await shop.users.post("/v1/users", json=account))
+    address = {"name": "Ada", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+    await refused(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.headers))
+    await refused(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
+                                        headers=staff.headers))  # fmt: skip
+    # Reads go on, and so does everything that changes or ends what exists.
+    path = f"/v1/orders/{order['id']}"
+    assert (await shop.orders.get(path, headers=ada.headers)).status == 200
+    assert (await shop.orders.get("/v1/products/cup")).status == 200
+    assert (await shop.orders.post(f"{path}/payments", json={"token": "tok_ok"}, headers=ada.once())).status == 201
+    assert (await shop.orders.post(f"{path}/cancel", json={"reason": "late"}, headers=ada.once())).status == 200
+    assert (await shop.orders.delete(f"{carts[0]}/lines/cup", headers=ada.headers)).status == 200
+    assert (await shop.orders.delete(carts[1], headers=ada.headers)).status == 204
+    other = await shop.sign_in(ada.email)
+    assert (await shop.users.delete("/v1/sessions/current", headers=other.headers)).status == 204
+    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.headers)
+    assert erasure.status == 200, await erasure.text()
+
+    await make_room(store)
+    assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the refusal was not stored as the answer"
+    await problem(await shop.order(ada, {"cup": 1}, "k1"), 401, "invalid_token")
+
+
+async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop: Shop, store: kvstore.Client) -> None:
+    staff, ada = await shop.staff(), await shop.register()
+    await shop.stock(staff, "cup", 10)
+    order = await (await shop.order(ada, {"cup": 1})).json()
+    cart = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
+    await fill(store)
+    await fill(store, reserve=True)
+    credentials = {"email": ada.email, "password": PASSWORD}
+    for answer in (
+        await shop.order(ada, {"cup": 1}),
+        await shop.order(ada, {"nothing": 1}),
+        await shop.orders.post("/v1/carts", headers=ada.once()),
+        await shop.orders.put(f"{cart}/lines/cup", json={"quantity": 1}, headers=ada.headers),
+        await shop.orders.post(f"/v1/orders/{order['id']}/cancel", json={"reason": "late"}, headers=ada.once()),
+        await shop.users.post("/v1/sessions", json=credentials),
+        await shop.users.delete("/v1/sessions/current", headers=ada.headers),
+        await shop.users.post("/v1/password-resets", json={"email": ada.email}),
+    ):
+        await refused(answer)
+    assert (await shop.orders.get(cart, headers=ada.headers)).status == 200
+    assert (await shop.orders.delete(cart, headers=ada.headers)).status == 204
+
+
+async def test_a_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
+    """A load balancer asks without the part that concerns writes. Otherwise it had no process left, also for reads."""
+    client: TestClient[Any, Any] = TestClient(TestServer(operators_app(store)))
+    async with client:
+        assert (await client.get("/readyz")).status == 200
+        await fill(store)
+        assert "raise the quota" in (await refused(await client.get("/readyz")))["detail"]
+        assert (await client.get("/readyz?exclude=writes")).status == 200
+        assert (await client.get("/livez")).status == 200
+        await make_room(store)
+        assert (await client.get("/readyz")).status == 200
+
+
+@pytest.mark.parametrize("reserve", [False, True])
+async def test_jobs_wait_for_room_and_are_not_parked(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reserve: bool
+) -> None:
+    """Otherwise each refusal would count as a failed attempt, and after two hours all jobs would be parked."""
+    monkeypatch.setattr("services.shared.work.worker.PAUSE_S", 0.01)
+    monkeypatch.setattr(jobs, "ATTEMPTS_MAX", 1)
+    begun, is_full = asyncio.Event(), asyncio.Event()
+
+    async def noting(run: JobRun) -> None:
+        begun.set()
+        await is_full.wait()
+        await store.put(b"note", b"")
+        await counted(run)
+
+    async def interrupted() -> bool:
+        return any(line["event"] == "job interrupted" for line in lines)
+
+    await store.txn(success=[jobs.put("noting", "a")])
+    async with working(store, noting=noting):
+        await begun.wait()
+        await fill(store)
+        if reserve:
+            await fill(store, reserve=True)
+        with structlog.testing.capture_logs() as lines:
+            is_full.set()
+            await until(interrupted, PATIENCE_S, "the job was interrupted")
+        [record] = (await store.range(prefix=jobs.JOBS)).records
+        assert decode_job(record.value).attempt == 0
+        await make_room(store)
+        await all_done(store)
+    assert await store.get(b"done/a") is not None
+    assert await count_of(store, jobs.PARKED) == 0
+
+
+@pytest.mark.parametrize(
+    ("code", "problem_code"),
+    [
+        ("quota_exceeded", "store_full"),
+        ("too_many_leases", "store_full"),
+        ("too_many_sessions", "store_unavailable"),
+        ("wrong_cluster", "store_unavailable"),
+        ("revision_compacted", "contended"),
+        ("conflict", "contended"),
+        ("lease_not_found", "store_unavailable"),
+        ("lease_full", "store_unavailable"),
+        ("out_of_range", None),
+        ("value_too_large", None),
+    ],
+)
+def test_refusals_that_pass_are_a_503(code: str, problem_code: str | None) -> None:
+    refusal = kvstore.Refused("no", code=code)
+    found = problem_of(refusal)
+    assert (found.code if found is not None else None) == problem_code
+    if found is not None:
+        assert (found.kind.status, found.retryable) == (503, True)
+    assert is_passing(refusal) == (problem_code is not None and not code.startswith("lease"))

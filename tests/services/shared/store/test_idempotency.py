@@ -1,0 +1,215 @@
+"""Copies of a command that arrive after the situation has changed. Each copy gets the answer of the first one."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+import pytest
+from aiohttp import ClientResponse
+
+import kvstore
+from services.contracts.catalogue import QUANTITY_MAX
+from services.orders.catalogue.records import Product, product_key
+from services.orders.checkout import carts
+from services.orders.order.records import ShipTo
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer, Attempt, Idempotency
+from services.shared.store.ids import now_ms
+from services.shared.store.records import encode
+from services.shared.work import jobs
+from services.shared.work.jobs import Job, ParkedJob, decode_parked
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import Person, Shop, problem
+
+RETRY = "/v1/parked-jobs/payment/1-1/retry"
+RUN = "/v1/waiting-jobs/payment/1-1/run"
+
+
+class Refused:
+    """A command that is refused at first. `comes_late` sends a copy when the command would be allowed. The copy must
+    still be refused, while the same command with a new key succeeds."""
+
+    def __init__(self, shop: Shop, who: Person, path: str, body: dict[str, Any] | None = None) -> None:
+        self._shop, self._who, self._path, self._body = shop, who, path, body
+        self._once = who.once()
+        self._first: tuple[int, str] = (0, "")
+
+    async def begin(self, status: int, code: str) -> None:
+        answer = await self._send(self._once)
+        await problem(answer, status, code)
+        assert "Idempotent-Replayed" not in answer.headers
+        self._first = answer.status, await answer.text()
+
+    async def comes_late(self) -> None:
+        copy = await self._send(self._once)
+        assert (copy.status, await copy.text()) == self._first
+        assert copy.headers["Idempotent-Replayed"] == "true"
+        assert copy.content_type == "application/problem+json"
+
+    async def is_possible_now(self) -> None:
+        answer = await self._send(self._who.once())
+        assert answer.status in (200, 201), await answer.text()
+
+    async def _send(self, headers: dict[str, str]) -> ClientResponse:
+        return await self._shop.orders.post(self._path, json=self._body, headers=headers)
+
+
+async def park(store: kvstore.Client) -> None:
+    parked = ParkedJob(Job("payment", "1-1", 1, 1), "provider_unknown", "no answer", 1)
+    await store.put(jobs.PARKED + b"payment/1-1", msgspec.json.encode(parked))
+
+
+async def test_a_late_copy_of_an_adjustment_of_an_unknown_product_stays_refused(shop: Shop) -> None:
+    staff = await shop.staff()
+    once, body = staff.once(), {"delta": 5, "reason": "received"}
+    await problem(await shop.orders.post("/v1/products/new/stock", json=body, headers=once), 404, "not_found")
+    await shop.stock(staff, "new", 0)
+    again = await shop.orders.post("/v1/products/new/stock", json=body, headers=once)
+    await problem(again, 404, "not_found")
+    assert again.headers["Idempotent-Replayed"] == "true"
+    assert await shop.on_hand("new") == 0
+
+
+async def test_copies_of_a_retry_return_a_parked_job_only_once(shop: Shop) -> None:
+    staff = await shop.staff()
+    await park(shop.store)
+    once = staff.once()
+    answers = await asyncio.gather(*(shop.orders.post(RETRY, headers=once) for _ in range(5)))
+    assert [answer.status for answer in answers] == [200] * 5
+    assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 4
+    assert (await shop.store.range(prefix=jobs.JOBS, count_only=True)).count == 1
+    await park(shop.store)  # the job has failed again, and the late copy does not give it back once more
+    assert (await shop.orders.post(RETRY, headers=once)).status == 200
+    [record] = (await shop.store.range(prefix=jobs.PARKED)).records
+    assert decode_parked(record.value).job.subject == "1-1"
+
+
+async def test_a_late_copy_of_a_retry_without_a_parked_job_stays_refused(shop: Shop) -> None:
+    staff = await shop.staff()
+    once = staff.once()
+    await problem(await shop.orders.post(RETRY, headers=once), 404, "not_found")
+    await park(shop.store)
+    await problem(await shop.orders.post(RETRY, headers=once), 404, "not_found")
+    assert (await shop.orders.post(RETRY, headers=staff.once())).status == 200
+
+
+async def test_a_late_copy_of_a_refused_refund_stays_refused(paid: PaidShop) -> None:
+    """At first nothing had been captured. Without a record of the refusal, the late copy would refund money that nobody
+    wants refunded any more."""
+    order = await paid.placed()
+    refund = Refused(paid.shop, paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
+    await refund.begin(409, "order_state")
+    await paid.paid(order)
+    await paid.becomes(order, captured=2500)
+    await refund.comes_late()
+    assert await paid.get(f"/v1/orders/{order['id']}/refunds") == []
+    await refund.is_possible_now()
+    await paid.becomes(order, refunded=500)
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_a_late_copy_of_a_refused_order_stays_refused(shop: Shop, is_known: bool) -> None:
+    """It is refused because the product is unknown, or out of stock. These two answers are
+    stored in different places."""
+    staff, buyer = await shop.staff(), await shop.customer()
+    if is_known:
+        await shop.stock(staff, "cup", 1)
+    placing = Refused(shop, buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 2}]})
+    await placing.begin(*((409, "insufficient_stock") if is_known else (422, "unknown_product")))
+    await shop.stock(staff, "cup", 9)
+    await placing.comes_late()
+    assert await shop.reserved("cup") == 0
+    await placing.is_possible_now()
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_the_record_of_a_refused_order_is_small(shop: Shop, is_known: bool) -> None:
+    """In the past, a refused order of 100 lines left 16 KB for a day. So one customer could fill the store."""
+    buyer = await shop.customer()
+    skus = [f"{number:02}{'x' * 62}" for number in range(100)]
+    for sku in skus if is_known else ():
+        await shop.store.put(product_key(sku), encode(Product(sku, "A pot", 1, "EUR", 1)))
+    lines = [{"sku": sku, "quantity": QUANTITY_MAX, "name": "A cup"} for sku in skus]
+    once = {**buyer.once(), "X-Request-Id": "r" * 128}
+    first, second = [await shop.orders.post("/v1/orders", json={"lines": lines}, headers=once) for _ in range(2)]
+    found = await problem(first, *((409, "product_changed") if is_known else (422, "unknown_product")))
+    assert [error["pointer"] for error in found["errors"]] == ["/lines/0/sku", "/lines/1/sku", "/lines/2/sku"]
+    assert await second.text() == await first.text()
+    [record] = (await shop.store.range(prefix=b"idem/")).records
+    assert len(record.value) < 1100
+
+
+async def test_a_late_copy_of_a_refused_adjustment_stays_refused(shop: Shop) -> None:
+    staff = await shop.staff()
+    await shop.stock(staff, "cup", 1)
+    taking = Refused(shop, staff, "/v1/products/cup/stock", {"delta": -2, "reason": "lost"})
+    await taking.begin(409, "insufficient_stock")
+    await shop.stock(staff, "cup", 9)
+    await taking.comes_late()
+    assert await shop.on_hand("cup") == 10
+    await taking.is_possible_now()
+
+
+async def test_a_late_copy_of_a_refused_cart_stays_refused(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(carts, "CARTS_MAX", 1)
+    buyer = await shop.customer()
+    first = await shop.orders.post("/v1/carts", headers=buyer.once())
+    cart = Refused(shop, buyer, "/v1/carts")
+    await cart.begin(409, "too_many_carts")
+    assert (await shop.orders.delete(first.headers["Location"], headers=buyer.headers)).status == 204
+    await cart.comes_late()
+    await cart.is_possible_now()
+
+
+async def test_a_late_copy_of_a_refused_run_stays_refused(shop: Shop) -> None:
+    staff = await shop.staff()
+    run = Refused(shop, staff, RUN)
+    await run.begin(404, "not_found")
+    job = Job("payment", "1-1", now_ms() + 240_000, now_ms(), attempt=9, code="provider_unknown")
+    await shop.store.put(job.key, msgspec.json.encode(job))
+    await run.comes_late()
+    assert await shop.store.get(job.key) is not None
+    await run.is_possible_now()
+
+
+async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.Client) -> None:
+    """Without a secret, somebody with a backup could try likely addresses."""
+    address = ShipTo("Ada", "12 Bell Yard", "", "", "London", "", "GB", "")
+
+    async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
+        return Attempt(Answer(200, b"{}"), [], [])
+
+    async def send(body: ShipTo) -> Answer:
+        return await (await Idempotency(store).new("1 POST /x k", body, "/x", "")).run(store, prepare)
+
+    await send(address)
+    [record] = (await store.range(prefix=b"idem/")).records
+    digest = hashlib.blake2b(msgspec.msgpack.encode(address), digest_size=16).hexdigest()
+    assert digest.encode() not in record.value
+    assert (await send(address)).is_repeated
+    with pytest.raises(Problem, match="another request"):
+        await send(msgspec.structs.replace(address, line1="13 Bell Yard"))
+
+
+async def test_an_attempt_after_a_refusal_does_not_get_older_records_again(store: kvstore.Client) -> None:
+    await store.put(b"taken", b"")
+    command = await Idempotency(store).new("1 POST /x k", None, "/x", "")
+    found_before: list[int] = []
+
+    async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
+        found_before.append(len(found))
+        answer = Answer(200, b"{}")
+        match len(found_before):
+            case 1:
+                return Attempt(answer, [kvstore.absent(b"taken")], [], reads=[kvstore.Range(b"taken")])
+            case 2:
+                return Attempt(answer, [], [kvstore.Add(b"stock", -1, min=0)], refused=lambda _: None)
+            case _:
+                return Attempt(answer, [], [])
+
+    assert (await command.run(store, prepare)).status == 200
+    assert found_before == [0, 1, 0]

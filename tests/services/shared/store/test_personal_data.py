@@ -1,0 +1,336 @@
+"""Nobody can read personal data in the store, in its files, in backups, logs or metrics without the master key."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import kvstore
+from kvstore.cli.main import run
+from services.orders.app import create_app as create_orders
+from services.shared.problems import Problem
+from services.shared.store import master_keys
+from services.shared.store.master_keys import MASTER_KEY, SecretMasterKey, add_master_key
+from services.shared.store.personal_data import (
+    KEPT_S,
+    SHOP,
+    SHOP_KEYS,
+    PersonalData,
+    customer_key,
+    key_reads,
+    personal_data,
+)
+from services.shared.store.sealing import Personal, Unreadable, outline, personal_fields
+from services.shared.web.app import METRICS
+from services.shared.web.runner import ServiceRunner
+from services.shared.web.signing_keys import SigningKeys
+from services.shared.web.tokens import Tokens
+from services.tools.audit import clear_records
+from services.tools.seed.load import load_users
+from services.users.credentials import stored_user
+from services.users.email_index import EMAILS, find_account
+from services.users.erased_list import ErasedList
+from services.users.passwords import Passwords
+from services.users.records import user_key
+from services.users.service import Settings, UserService
+from tests.cluster.harness import ClusterProcesses
+from tests.services.helpers.shop import PASSWORD, Shop, compare_erased, problem
+from tests.services.users.test_erasure import HERE, HOME, erase, everything, someone_with_everything
+
+# Texts that identify the customers of these tests, and of the seed. Each is so long that it does not occur by chance in
+# encrypted data or in the store's own files.
+TRACES = (
+    b"lovelace",
+    b"augusta ada",
+    HERE.encode(),
+    b"own browser",
+    b"+44 20 7946 0000",
+    b"st james's square",
+    b"@example.com",
+    b"$argon2",
+    b"12 bell yard",
+)
+KNOWN_KEY = "another-master-key-of-these-tests"
+
+
+class Note(msgspec.Struct, frozen=True, tag_field="v", tag=1):
+    id: int
+    text: Personal[str]
+    lines: Personal[tuple[str, ...]] = ()
+
+
+def traces_in(found: bytes) -> list[bytes]:
+    return [trace for trace in TRACES if trace in found.lower()]
+
+
+async def test_no_copy_of_the_data_names_a_customer(
+    shop: Shop,
+    store: kvstore.Client,
+    attacked: ClusterProcesses | None,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    ada, staff = await someone_with_everything(shop), await shop.staff()
+    await load_users(store, 1, 5, PASSWORD, lambda _: None)
+    await shop.stock(staff, "cup", 5)
+    order = await (await shop.order(ada, {"cup": 1}, ship_to=HOME)).json()
+    path = f"/v1/orders/{order['id']}/ship-to"
+    moved, once = {**HOME, "line1": "12 Bell Yard"}, ada.once()
+    answers = [await shop.orders.post(path, json=moved, headers=once) for _ in range(2)]
+    assert [await answer.json() for answer in answers] == [{**moved, "line2": "", "postal_code": "", "region": ""}] * 2
+    details = await (await shop.orders.get(f"/v1/orders/{order['id']}/details", headers=staff.headers)).json()
+    assert details["ship_to"]["line1"] == "12 Bell Yard"
+
+    assert traces_in(await everything(shop)) == []
+    await store.backup(str(tmp_path / "backup"))
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert len(files) > (3 if attacked is None else 0)  # running nodes have their files elsewhere
+    assert {path.name: found for path in files if (found := traces_in(path.read_bytes()))} == {}
+    listed = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.headers)
+    assert (await listed.json())["data"][0]["id"] == ada.id
+    metrics = b"".join(service.app[METRICS].text() for service in (shop.users, shop.orders))
+    for told in (metrics, shop.access_log()):
+        assert b"/ship-to" in told
+        assert traces_in(told) == []
+    assert traces_in(capsys.readouterr().out.encode()) == []
+
+
+async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> None:
+    personal, note = personal_data(store), Note(1, "for Ada", ("a", "b"))
+    mine, ours = await personal.encode(note, 7), await personal.encode(note, SHOP)
+    assert await personal.decode_all(Note, [mine, ours, b'{"v":1,"id":1,"text":"old"}']) == [note, note, Note(1, "old")]
+    assert outline(Note, mine) == Note(1, "")
+    stolen = mine.replace(b'"owner":7', b'"owner":8')
+    await personal.encode(note, 8)
+    with pytest.raises(Unreadable):
+        await personal.decode(Note, stolen)
+    text = await personal.seal_text("ada@example.com", 7)
+    assert await personal.open_text(text) == "ada@example.com"
+    await store.delete(customer_key(7))
+    assert await personal.decode(Note, mine) == note  # this process still knows the key
+    later = PersonalData(store, lambda: time.monotonic() + KEPT_S + 1)
+    assert await later.decode(Note, mine) == Note(1, "")
+    assert await later.open_text(text) == ""
+
+
+async def start(store: kvstore.Client) -> None:
+    """Start the order service, and stop it."""
+    runner = ServiceRunner(create_orders(store))
+    try:
+        await runner.setup()
+    finally:
+        await runner.cleanup()
+
+
+async def test_a_wrong_or_missing_master_key_is_an_error_at_the_start(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await start(store)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(MASTER_KEY, KNOWN_KEY)
+    personal_data(store).__init__(store)  # type: ignore[misc]  # as in a new process
+    for cause in ("needs the master key", "is missing"):
+        with pytest.raises(kvstore.StartupError, match=f"{cause}.*to {tmp_path}/data/secrets/{MASTER_KEY}"):
+            await start(store)
+        monkeypatch.delenv(MASTER_KEY, raising=False)
+    assert not (tmp_path / "data").exists()
+    monkeypatch.setenv(MASTER_KEY, "short")
+    with pytest.raises(kvstore.StartupError, match="at least 32"):
+        await start(store)
+
+
+async def test_a_new_master_key_needs_no_new_records(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv(MASTER_KEY)
+    note = await personal_data(store).encode(Note(1, "for Ada"), 7)
+    path = tmp_path / "data" / "secrets" / MASTER_KEY
+    old, elsewhere = path.read_text(), PersonalData(store)
+    await elsewhere.poll()
+    assert add_master_key() is not None
+    await personal_data(store).wrap_again()
+    new, *others = path.read_text().splitlines()
+    assert [old.strip()] == others
+    assert path.stat().st_mode & 0o777 == 0o600
+    path.write_text(new)
+    assert await PersonalData(store).decode(Note, note) == Note(1, "for Ada")
+    path.write_text(old)
+    with pytest.raises(kvstore.StartupError):
+        await PersonalData(store).decode(Note, note)
+    # A service on another machine goes on, though nobody has copied the new key there yet.
+    await elsewhere.poll()
+    assert await elsewhere.decode(Note, note) == Note(1, "for Ada")
+
+
+async def test_after_a_restore_the_old_master_key_can_be_deleted(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv(MASTER_KEY)
+    note = await personal_data(store).encode(Note(1, "for Ada"), 7)
+    await store.backup("backup")
+    path = add_master_key()
+    assert path is not None
+    both = path.read_text()
+    new, old = both.split()
+    for known, needed in ((new, old), (both, new)):  # a process without the old key leaves it as it is
+        directory = f"for {needed}"
+        assert await asyncio.to_thread(run, ["restore", "backup", "--data-dir", directory]) == 0
+        async with kvstore.open_embedded(directory) as restored:
+            path.write_text(old)
+            running = PersonalData(restored)
+            await running.poll()
+            path.write_text(known)
+            await running.unlock()
+            path.write_text(needed)
+            assert await PersonalData(restored).decode(Note, note) == Note(1, "for Ada")
+
+
+async def test_a_new_master_key_is_not_made_while_customers_are_locked(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await personal_data(store).poll()
+    monkeypatch.setattr(kvstore.RangeResult, "is_from_backup", lambda self, record: True)
+    with pytest.raises(Problem, match="restored from a backup"):
+        await personal_data(store).check_unlocked()
+
+
+def test_a_master_key_of_blanks_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in (MASTER_KEY, master_keys.KEY_SERVICE):
+        monkeypatch.setenv(name, " ")
+    with pytest.raises(kvstore.StartupError, match="is missing"):
+        master_keys.open_master_key(may_make=False)
+    assert not (tmp_path / "data").exists()
+
+
+async def test_a_key_that_is_forgotten_while_others_are_read_still_decrypts(store: kvstore.Client) -> None:
+    notes = [Note(1, "for Ada"), Note(2, "for Bob")]
+    values = [await personal_data(store).encode(note, note.id) for note in notes]
+    seconds = itertools.count(
+        0.0, 0.7
+    )  # each look at the clock takes so long that a key may end between any two of them
+    personal = PersonalData(store, lambda: next(seconds))
+    for _ in range(500):
+        assert await personal.decode_all(Note, values) == notes
+        await personal.decode(Note, values[0])  # so that the two keys are not forgotten at the same moment
+
+
+async def test_a_key_service_can_keep_the_master_key(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(master_keys, "of_tests", lambda: SecretMasterKey(KNOWN_KEY), raising=False)
+    monkeypatch.setenv(master_keys.KEY_SERVICE, "services.shared.store.master_keys:of_tests")
+    note = await personal_data(store).encode(Note(1, "for Ada"), 7)
+    monkeypatch.delenv(master_keys.KEY_SERVICE)
+    monkeypatch.setenv(MASTER_KEY, KNOWN_KEY)
+    assert await PersonalData(store).decode(Note, note) == Note(1, "for Ada")
+    monkeypatch.setenv(master_keys.KEY_SERVICE, "services:nothing")
+    with pytest.raises(kvstore.StartupError, match="cannot load 'services:nothing'"):
+        await PersonalData(store).decode(Note, note)
+
+
+def registration(email: str) -> dict[str, Any]:
+    return {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
+
+
+async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listed = tmp_path / "lists" / "erased"
+
+    async def compare(of: kvstore.Client) -> None:
+        await compare_erased(of, listed)
+
+    async with Shop(store) as shop:
+        ada, bob = await someone_with_everything(shop), await shop.register()
+        await store.backup(str(tmp_path / "backup"))
+        await compare(store)
+        assert (await erase(shop, ada)).status == 200
+        await compare(store)
+    assert listed.read_text().split() == [f'{{"erased":{ada.id}}}']
+    with open(listed, "a") as file:
+        file.write(f'\n{{"erased":{bob.id}')  # the machine failed at this moment
+
+    assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
+    async with kvstore.open_embedded(str(tmp_path / "new")) as restored, Shop(restored) as shop:
+        locked = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
+        await problem(locked, 503, "store_unavailable")
+        listed.rename(tmp_path / "list")
+        await compare(restored)  # without the list, nobody may use an account
+        assert personal_data(restored).are_locked
+        with pytest.raises(Problem, match="restored from a backup"):
+            await personal_data(restored).wrap_again()
+        await personal_data(restored).poll()
+        assert personal_data(restored).are_locked
+        (tmp_path / "list").rename(listed)
+        await compare(restored)
+        assert await find_account(restored, ada.email) is None
+        assert await stored_user(restored, await restored.get(user_key(ada.id))) is None
+        assert await restored.get(customer_key(ada.id)) is None
+        assert (await shop.sign_in(bob.email)).id == bob.id
+
+
+async def test_a_running_process_notices_at_once_that_customers_are_locked(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    personal = PersonalData(store, lambda: 0.0)  # it has just looked at the shop's keys
+    notes = [await personal.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
+    file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
+    await store.backup(file)
+    assert await asyncio.to_thread(run, ["restore", file, "--data-dir", directory]) == 0
+    async with kvstore.open_embedded(directory) as restored:
+        personal._store = restored
+        personal.forget(8)
+        for note in reversed(notes):
+            with pytest.raises(Problem, match="restored from a backup"):
+                await personal.decode(Note, note)
+        await personal.learn(7, (await restored.txn(success=key_reads(7))).ranges)
+        with pytest.raises(Problem, match="restored from a backup"):
+            await personal.decode(Note, notes[0])
+        await PersonalData(restored).unlock()
+        assert await personal.decode(Note, notes[0]) == Note(7, "a note")
+
+
+async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kvstore.Client, tmp_path: Path) -> None:
+    """The first backup is older than the account, and the second one has it."""
+    listed = tmp_path / "erased"
+    async with Shop(store) as shop:
+        ada = await shop.register()
+        account = await store.get(user_key(ada.id))
+        assert account is not None
+        listed.write_text(f'{{"erased":{ada.id}}}')
+        with closing(Passwords()) as passwords:
+            service = UserService(store, Tokens(SigningKeys(store)), passwords, Settings())
+            erased = ErasedList(store, service.erasure, listed)
+            await store.delete(user_key(ada.id))
+            await erased.compare()
+            await store.put(user_key(ada.id), account.value)
+            await erased.compare()
+        assert await store.get(user_key(ada.id)) is None
+
+
+def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
+    """Otherwise, nobody would notice that some of them are in clear."""
+
+    def kinds(above: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
+        return {above}.union(*map(kinds, above.__subclasses__()))
+
+    def is_record(kind: type[msgspec.Struct]) -> bool:
+        return kind.__module__.startswith("services.") and kind.__struct_config__.tag_field == "v"
+
+    personal = {kind for kind in kinds(msgspec.Struct) if is_record(kind) and personal_fields(kind)}
+    assert personal == set(clear_records.RECORDS.values())
+
+
+async def test_a_store_with_accounts_but_without_their_keys_is_refused(store: kvstore.Client) -> None:
+    await store.put(EMAILS + b"ada@example.com", b"1")
+    with pytest.raises(kvstore.StartupError, match="has accounts, but not the record shop-keys"):
+        await PersonalData(store).poll()
+    assert await store.get(SHOP_KEYS) is None

@@ -1,0 +1,78 @@
+"""A process takes up a changed file of a secret without a restart."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer, make_mocked_request
+
+from services.orders.payments import signatures
+from services.orders.payments.loading import open_sandbox
+from services.orders.payments.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
+from services.orders.payments.sandbox import SIGNATURE_HEADER
+from services.pages.app import checked_site
+from services.pages.cookie import Cookies, Memory
+from services.shared.private_files import secret_file
+
+OLD, NEW = "o" * 32, "n" * 32
+KEY = request_key(1, 1, Operation.AUTHORISE)
+NAMES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS", "PAGES_SECRET")
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("kvstore.system.certificates.POLL_EVERY_S", 0.0)
+    secret_file(NAMES[0]).parent.mkdir(parents=True)
+    for name in NAMES:
+        monkeypatch.delenv(name, raising=False)
+        write(name, OLD)
+
+
+def write(name: str, text: str) -> None:
+    draft = secret_file("draft")
+    draft.touch(0o600)
+    draft.write_text(text)
+    draft.rename(secret_file(name))
+
+
+async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -> None:
+    shown: list[str] = []
+
+    async def note(request: web.Request) -> web.Response:
+        shown.append(request.headers["Authorization"])
+        return web.Response(status=503)
+
+    app = web.Application()
+    app.router.add_route("*", "/{any:.*}", note)
+    body = b'{"id": "e", "type": "charge.captured", "key": "k", "charge": "c", "created_ms": 1}'
+    async with TestServer(app) as server, aiohttp.ClientSession() as session:
+        provider = open_sandbox(session, str(server.make_url("")))
+        for name in NAMES:
+            write(name, NEW)
+        with pytest.raises(ProviderUnknown):
+            await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
+        assert shown == [f"Bearer {NEW}"]
+        now_s = time.time()
+        provider.verify({SIGNATURE_HEADER: signatures.sign([NEW.encode()], body, now_s)}, body, now_s)
+        with pytest.raises(InvalidWebhook):
+            provider.verify({SIGNATURE_HEADER: signatures.sign([OLD.encode()], body, now_s)}, body, now_s)
+
+
+def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
+    cookies = Cookies(checked_site("http://u", "http://o", "shop", "", "", is_demo=False).secret)
+    response = web.Response()
+    cookies.write(response, Memory(), is_https=False)
+    request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})
+    for text in (f"{NEW}\n{OLD}", "too short", ""):  # after a mistake, the last good one stays
+        write("PAGES_SECRET", text)
+        assert cookies.read(request, is_https=False) is not None
+    secret_file("PAGES_SECRET").unlink()
+    assert cookies.read(request, is_https=False) is not None
+    assert not secret_file("PAGES_SECRET").exists()
+    write("PAGES_SECRET", NEW)
+    assert cookies.read(request, is_https=False) is None

@@ -1,0 +1,100 @@
+"""No service has a secret that others know."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import os
+import stat
+import time
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from services.orders.payments.sandbox import SIGNATURE_HEADER
+from services.orders.payments.signatures import sign
+from services.shared.private_files import ACCESS, SECRETS, access_key, secret
+from tests.services.helpers.shop import Shop, problem
+
+VARIABLES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
+
+
+@pytest.fixture(autouse=True)
+def _unset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in an empty directory, without secrets in the environment."""
+    monkeypatch.chdir(tmp_path)
+    for name in VARIABLES:
+        monkeypatch.delenv(name)
+
+
+async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Client) -> None:
+    event = {"id": "evt_1", "type": "x", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}
+    body = json.dumps(event).encode()
+
+    async with Shop(store, with_users=False) as shop:
+        for known in ("whsec_sandbox", "whsec_tests"):
+            headers = {SIGNATURE_HEADER: sign([known.encode()], body, time.time())}
+            answer = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+            await problem(answer, 400, "invalid_webhook")
+        kept = (SECRETS / VARIABLES[1]).read_text().strip()
+        headers = {SIGNATURE_HEADER: sign([kept.encode()], body, time.time())}
+        assert (await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
+
+
+async def test_processes_that_start_together_make_one_secret(tmp_path: Path) -> None:
+    found = await asyncio.gather(*(asyncio.to_thread(secret, VARIABLES[0]) for _ in range(20)))
+    assert len(set(found)) == 1
+    assert len(found[0]) >= 32
+    assert [path.name for path in (tmp_path / SECRETS).iterdir()] == [VARIABLES[0]]
+    assert (tmp_path / SECRETS / VARIABLES[0]).stat().st_mode & 0o777 == 0o600
+
+
+def test_a_new_secret_survives_a_power_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[str] = []
+
+    def sync(handle: int) -> None:
+        is_directory = stat.S_ISDIR(os.fstat(handle).st_mode)
+        synced.append("directory" if is_directory else "file")
+
+    monkeypatch.setattr(os, "fsync", sync)
+    secret(VARIABLES[0])
+    assert synced == ["file", "directory"]
+
+
+def test_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(VARIABLES[0], " sk_own\n")
+    assert secret(VARIABLES[0]) == "sk_own"
+    assert not SECRETS.exists()
+
+
+def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refusal() -> str:
+        with pytest.raises(kvstore.StartupError) as caught:
+            secret(VARIABLES[0])
+        return str(caught.value)
+
+    secret(VARIABLES[0])
+    path = SECRETS.absolute() / VARIABLES[0]
+    path.chmod(0o644)
+    assert f"chmod 600 {path}` if nobody has read it [file_not_private]" in refusal()
+    path.chmod(0o600)
+    path.write_text("\n")
+    assert f"{path} is empty" in refusal()
+    path.unlink()
+
+    def refuses(*_: object) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(os, "link", refuses)  # a file system without links
+    assert f"cannot be used (Operation not permitted): set {VARIABLES[0]}" in refusal()
+
+
+@pytest.mark.parametrize("content", ["", "users:", "orders:SECRET", "SECRET"])
+def test_a_file_without_the_secret_of_its_access_key_is_an_error(content: str) -> None:
+    """Without a secret, the key would silently be one that a certificate proves."""
+    access_key(ACCESS, "users")
+    (ACCESS / "users").write_text(f"{content}\n")
+    with pytest.raises(kvstore.StartupError, match="needs one line, users:SECRET"):
+        access_key(ACCESS, "users")

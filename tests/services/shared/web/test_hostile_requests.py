@@ -1,0 +1,75 @@
+"""Requests that are made to harm: they hide a second request, cost much time, or try to learn about the service."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.services.helpers.raw_clients import service
+
+HEAD = b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+NEXT = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        HEAD + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        HEAD + b"Content-Length: 0\r\nContent-Length: 5\r\n\r\n",
+        HEAD + b"Content-Length: +0\r\n\r\n",
+        HEAD + b"Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n",
+        HEAD + b"Transfer-Encoding: chunked, identity\r\n\r\n0\r\n\r\n",
+        HEAD + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        HEAD.replace(b"1.1", b"1.0") + b"Connection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        HEAD.replace(b"\r\n", b"\n") + b"Content-Length: 0\n\n",
+        HEAD + b"Content-Length: 0\r\n X: folded\r\n\r\n",
+        HEAD + b"Content-Length: 0\r\nX: a\rb\r\n\r\n",
+        HEAD + b"Host: y\r\nContent-Length: 0\r\n\r\n",
+        HEAD + b"Expect: magic\r\nContent-Length: 0\r\n\r\n",
+        b"GET " + b"/" * 5000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",  # the router would need long for it
+    ],
+)
+async def test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection(request_bytes: bytes) -> None:
+    async with service() as things:
+        client = await things.client()
+        assert await client.status(request_bytes + NEXT) == 400
+        assert await client.status() == 0
+
+
+@pytest.mark.parametrize("text", [b";", b"(", b'";', b"a*0*=x;"])
+async def test_a_strange_content_type_costs_no_time(text: bytes) -> None:
+    kind = b"a/b; " + text * (8000 // len(text))
+    async with service() as things:
+        client = await things.client()
+        began_s = time.process_time()
+        asked = HEAD.replace(b"application/json", kind) + b"Content-Length: 2\r\n\r\n{}"
+        assert await client.status(asked) == 415
+        assert time.process_time() - began_s < 0.25  # it takes 2 ms; the parser of mails took a second
+
+
+async def test_a_content_type_may_have_parameters() -> None:
+    async with service() as things:
+        client = await things.client()
+        head = HEAD.replace(b"application/json", b"Application/JSON ; charset=utf-8")
+        assert await client.status(head + b'Content-Length: 12\r\n\r\n{"name":"a"}') == 200
+
+
+async def test_every_answer_has_the_headers_that_protect_browsers() -> None:
+    async with service() as things:
+        client = await things.client()
+        for asked, status in (
+            (NEXT, 200),
+            (NEXT.replace(b"/livez", b"/nowhere"), 404),
+            (NEXT.replace(b"/livez", b"/docs"), 200),
+            (HEAD + b"Content-Length: 2\r\n\r\n{}", 422),
+            (b"nonsense\r\n\r\n", 400),
+        ):
+            answer = await client.answer(asked)
+            assert answer.status == status
+            assert answer.headers[b"X-Content-Type-Options"] == b"nosniff"
+            assert answer.headers[b"Cache-Control"] == b"no-store"
+            assert answer.headers[b"Content-Security-Policy"].startswith(b"default-src 'none'; ")
+            assert b"frame-ancestors 'none'" in answer.headers[b"Content-Security-Policy"]
+            assert answer.headers[b"Server"] == b"shop"  # and no version
+            assert len(answer.headers[b"X-Request-Id"]) == 24

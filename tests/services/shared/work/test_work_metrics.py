@@ -1,0 +1,276 @@
+"""The metrics and health checks of a worker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+from prometheus_client import CollectorRegistry
+from prometheus_client.parser import text_string_to_metric_families
+
+import kvstore
+from services.shared.store.ids import now_ms
+from services.shared.web.app import operators_app
+from services.shared.web.in_flight import STATE
+from services.shared.web.metrics import Metrics
+from services.shared.work import jobs
+from services.shared.work.jobs import Again, JobRun, Park
+from services.shared.work.metrics import WorkMetrics
+from services.shared.work.worker import LEASE_S, Handler, Worker
+from tests.cluster.harness import ClusterProcesses, free_ports, until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.processes import WorkerProcess, command
+from tests.services.helpers.shop import problem
+
+KINDS = ("kind", "other")
+CODES = ("provider_unknown", "void_refused", "store_refused", "unreadable")
+
+
+class Told:
+    """A worker, and the application that serves its metrics."""
+
+    def __init__(self, store: kvstore.Client, handler: Handler, lease_s: float = LEASE_S) -> None:
+        self.registry = CollectorRegistry()
+        handlers = dict.fromkeys(KINDS, handler)
+        self.metrics = WorkMetrics(self.registry, handlers, CODES)
+        self.worker = Worker(store, handlers, metrics=self.metrics, lease_s=lease_s)
+        self.app = operators_app(
+            store, metrics=Metrics(self.registry), why_not_ready=lambda: self.worker.why_not_working
+        )
+
+    def client(self) -> TestClient[aiohttp.web.Request, aiohttp.web.Application]:
+        return TestClient(TestServer(self.app))
+
+    @asynccontextmanager
+    async def working(self) -> AsyncIterator[None]:
+        task = asyncio.create_task(self.worker.run())
+        try:
+            yield
+        finally:
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+
+    def value(self, name: str, **labels: str) -> float:
+        return self.registry.get_sample_value(name, labels) or 0.0
+
+    def ended(self, outcome: str, code: str = "", kind: str = "kind") -> float:
+        return self.value("jobs_ended_total", kind=kind, outcome=outcome, code=code)
+
+    async def becomes(self, holds: Callable[[], bool], what: str) -> None:
+        async def so() -> bool:
+            return holds()
+
+        await until(so, PATIENCE_S, what, poll_s=0.01)
+
+
+async def finish(run: JobRun) -> None:
+    assert await run.finish()
+
+
+def samples(text: str) -> Iterator[tuple[str, dict[str, str], float]]:
+    for family in text_string_to_metric_families(text):
+        for sample in family.samples:
+            yield sample.name, sample.labels, sample.value
+
+
+async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "BACKOFF_MIN_S", 0.001)
+    monkeypatch.setattr(jobs, "ATTEMPTS_MAX", 2)
+
+    async def handler(run: JobRun) -> None:
+        match run.job.subject:
+            case "parked":
+                raise Park("void_refused", "no")
+            case "again" if run.job.attempt == 0:
+                raise Again("provider_unknown")
+            case "exhausted":
+                raise Again("provider_unknown")
+            case "dropped":
+                raise Again("provider_unknown")
+            case "refused":
+                await run.finish(success=[kvstore.Add(b"n", -1, min=0)])
+            case "unheard-of":
+                raise Park("somebody's own code", "no")
+            case _:
+                await finish(run)
+
+    told = Told(store, handler)
+    await store.put(jobs.job_key("kind", "unread", 1), b"nonsense")
+    names = ("done", "parked", "again", "exhausted", "refused", "unheard-of")
+    async with told.working():
+        await store.txn(success=[*(jobs.put("kind", name) for name in names), jobs.put("kind", "dropped", once=True)])
+        await store.txn(success=[jobs.put("nobodys", "a")])
+
+        async def none_left() -> bool:
+            return (await store.range(prefix=jobs.JOBS, count_only=True)).count == 0
+
+        await until(none_left, PATIENCE_S, "no job", poll_s=0.01)
+        await told.becomes(lambda: told.value("jobs_running") == 0, "nothing running")
+    assert told.ended("finished") == 2  # finished, and requested again
+    assert told.ended("retried", "provider_unknown") == 2  # repeated, and given up after too many attempts
+    assert told.ended("retried", "store_refused") == 1
+    assert told.ended("parked", "void_refused") == 1
+    assert told.ended("parked", "provider_unknown") == 1
+    assert told.ended("parked", "store_refused") == 1
+    assert told.ended("parked", "unreadable") == 1
+    assert told.ended("dropped", "provider_unknown") == 1
+    # Unknown codes and kinds do not become labels.
+    assert told.ended("parked", "(other)") == 1
+    assert told.ended("parked", "(other)", kind="(other)") == 1
+    assert told.value("jobs_taken_total", kind="kind") == 10
+    assert told.value("jobs_taken_total", kind="(other)") == 1
+    text = await read(told)
+    labels = [labels for name, labels, _ in samples(text) if name == "jobs_ended_total"]
+    assert {label["kind"] for label in labels} == {*KINDS, "(other)"}
+    assert {label["code"] for label in labels} <= {*CODES, "(other)", ""}
+
+
+async def read(told: Told) -> str:
+    async with told.client() as client:
+        answer = await client.get("/metrics")
+        assert answer.status == 200
+        assert answer.content_type == "text/plain"
+        return await answer.text()
+
+
+async def test_the_first_parked_job_shows_as_an_increase(store: kvstore.Client) -> None:
+    told = Told(store, finish)
+    found = {
+        (labels["kind"], labels["code"]): value
+        for name, labels, value in samples(await read(told))
+        if name == "jobs_ended_total" and labels["outcome"] == "parked"
+    }
+    assert found == {(kind, code): 0.0 for kind in (*KINDS, "(other)") for code in (*CODES, "(other)")}
+
+
+async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
+    going_on = asyncio.Event()
+    running = 0
+
+    async def waits(run: JobRun) -> None:
+        nonlocal running
+        running += 1
+        await going_on.wait()
+        await finish(run)
+
+    told = Told(store, waits)
+    assert told.value("jobs_lag_seconds") == 0.0
+    due_ms = now_ms() - 60_000
+    # A job that must run at once is as late as it is old. A job that is not due yet is not late.
+    await store.txn(
+        success=[
+            jobs.put("kind", "late", due_ms=due_ms),
+            jobs.put("kind", "at-once", once=True),
+            jobs.put("kind", "later", due_ms=now_ms() + 3_600_000),
+        ]
+    )
+    async with told.working():
+        await told.becomes(lambda: running == 2, "two jobs running")
+        assert told.value("jobs_running") == 2
+        lag_s = told.value("jobs_lag_seconds")
+        assert 0.0 <= lag_s < 60.0  # counted from when it was written, because nobody could have done it before
+        going_on.set()
+        await told.becomes(lambda: told.ended("finished") == 2, "both done")
+        await told.becomes(lambda: told.value("jobs_lag_seconds") == 0.0, "no lag")
+        assert told.value("jobs_running") == 0
+    # A job that was due when the store went away is later now, even if the worker cannot see it.
+    told.metrics.oldest_due(due_ms)
+    assert told.value("jobs_lag_seconds") >= 60.0
+
+
+async def test_a_lost_lease_and_its_interrupted_jobs_are_counted(store: kvstore.Client) -> None:
+    began = asyncio.Event()
+    may_end = False
+
+    async def waits(run: JobRun) -> None:
+        began.set()
+        if not may_end:
+            await asyncio.get_running_loop().create_future()
+        await finish(run)
+
+    told = Told(store, waits, lease_s=2.0)
+    async with told.working():
+        await store.txn(success=[jobs.put("kind", "a")])
+        await began.wait()
+        assert told.worker.why_not_working == ""
+        [claim] = (await store.range(prefix=jobs.CLAIMS)).records
+        assert claim.lease is not None
+        may_end = True
+        await store.revoke_lease(claim.lease)
+        await told.becomes(lambda: told.ended("finished") == 1, "the job is done under another lease")
+    assert told.value("worker_leases_lost_total") == 1
+    assert told.ended("interrupted") == 1
+    assert told.value("jobs_taken_total", kind="kind") == 2
+    assert told.value("jobs_running") == 0
+
+
+async def test_a_worker_is_ready_while_it_has_a_lease(store: kvstore.Client) -> None:
+    told = Told(store, finish)
+    async with told.client() as client:
+
+        async def ready() -> bool:
+            return (await client.get("/readyz")).status == 200
+
+        assert (await client.get("/livez")).status == 200
+        await problem(await client.get("/readyz"), 503, "store_unavailable")
+        async with told.working():
+            await until(ready, PATIENCE_S, "the worker is ready", poll_s=0.01)
+            told.app[STATE].stopping = True
+            await problem(await client.get("/readyz"), 503, "shutting_down")
+            told.app[STATE].stopping = False
+        await problem(await client.get("/readyz"), 503, "store_unavailable")
+        await problem(await client.get("/v1/parked-jobs"), 404, "not_found")
+        await problem(await client.post("/metrics"), 405, "method_not_allowed")
+
+
+async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    url = f"http://127.0.0.1:{port}"
+    listen = ("--metrics-port", str(port))
+    async with (
+        ClusterProcesses(tmp_path, nodes=1) as cluster,
+        WorkerProcess(cluster.endpoints, tmp_path, *listen) as worker,
+        aiohttp.ClientSession() as session,
+    ):
+
+        async def ready() -> bool:
+            async with session.get(f"{url}/readyz") as answer:
+                return answer.status == 200
+
+        await until(ready, PATIENCE_S, "the worker is ready")
+        async with session.get(f"{url}/metrics") as answer:
+            names = {name for name, _, _ in samples(await answer.text())}
+        assert {"jobs_taken_total", "jobs_ended_total", "jobs_running", "jobs_lag_seconds"} <= names
+        assert {"worker_leases_lost_total", "http_request_seconds_count"} <= names
+
+        async def looked_at_payments() -> bool:
+            async with session.get(f"{url}/metrics") as answer:
+                return 'kind="reconcile",outcome="finished"} 2.0' in await answer.text()
+
+        await until(looked_at_payments, PATIENCE_S, "both rounds of the regular check have begun")
+        code, output = await command("worker", "--endpoints", cluster.endpoints, *listen)
+        assert (code, "[address_in_use]" in output) == (1, True), output
+        public = ("--metrics-host", "0.0.0.0", *listen)
+        code, output = await command("worker", "--endpoints", cluster.endpoints, *public)
+        assert (code, "[address_not_loopback]" in output, "--insecure" in output) == (1, True, True), output
+        assert await worker.stop() == 0
+
+
+async def test_without_a_store_a_worker_is_alive_but_not_ready(tmp_path: Path) -> None:
+    nobody, port = free_ports(2)
+    async with (
+        WorkerProcess(f"127.0.0.1:{nobody}", tmp_path, "--metrics-port", str(port)) as worker,
+        aiohttp.ClientSession() as session,
+    ):
+        async with session.get(f"http://127.0.0.1:{port}/livez") as answer:
+            assert answer.status == 200
+        async with session.get(f"http://127.0.0.1:{port}/readyz") as answer:
+            assert answer.status == 503
+            assert (await answer.json(content_type=None))["code"] == "store_unavailable"
+        assert await worker.stop() == 0

@@ -1,0 +1,224 @@
+"""Runs the demo of `make run` twice on the same data, with the processes that `make run` starts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import re
+import secrets
+import shutil
+import signal
+import socket
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from services.shared.private_files import ADMIN, access_key
+from services.shared.store.master_keys import MASTER_KEY
+from services.tools.demo.cluster import DemoFailed, LocalCluster, _runs_kvstore
+from tests.cluster.harness import ROOT, free_ports
+from tests.patience import PATIENCE_S
+from tests.services.helpers.processes import ServiceProcess, WorkerProcess
+
+KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
+
+
+def free_base_port() -> int:
+    """Return a base port for `kvstore dev` with three nodes. It uses the ports 0 to 2 above it for peers, and 10 to
+    12 above it for clients."""
+    for base in random.SystemRandom().sample(range(20_000, 30_000, 20), 50):
+        sockets = []
+        try:
+            for offset in (0, 1, 2, 10, 11, 12):
+                sockets.append(socket.socket())
+                sockets[-1].bind(("127.0.0.1", base + offset))
+        except OSError:
+            continue
+        else:
+            return base
+        finally:
+            for each in sockets:
+                each.close()
+    raise AssertionError("no six free ports in fifty draws")
+
+
+@asynccontextmanager
+async def dev_cluster(path: Path, base_port: int, *arguments: str) -> AsyncIterator[str]:
+    """Run `kvstore dev`, and stop it with SIGTERM. Yields the addresses of its nodes."""
+    log_path = path / "dev.log"
+    with log_path.open("ab") as log:
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "3", "--data-dir", str(path / "data"),
+            "--base-port", str(base_port), "--restart-after", "1", *arguments,
+            cwd=ROOT, env=dict(os.environ), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
+        )  # fmt: skip
+    try:
+        yield ",".join(f"127.0.0.1:{base_port + 10 + node}" for node in range(3))
+        process.terminate()
+        async with asyncio.timeout(PATIENCE_S):
+            assert await process.wait() == 0, log_path.read_text()[-3000:]
+    finally:
+        if process.returncode is None:
+            print(log_path.read_text()[-5000:], file=sys.stderr)
+            process.kill()
+            await process.wait()
+
+
+async def demo(path: Path, endpoints: str, users: str, orders: str, psp: str) -> dict[str, object]:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "services", "demo", "--json", "--endpoints", endpoints, "--users-url", users,
+        "--orders-url", orders, "--psp-url", psp, "--data-dir", str(path / "data"),
+        cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    out, err = await process.communicate()
+    assert process.returncode == 0, out.decode() + err.decode()
+    statistics: dict[str, object] = json.loads(out)
+    return statistics
+
+
+async def everything_printed_works(statistics: dict[str, object]) -> None:
+    """The printed addresses answer, and the printed lines work in a shell outside the virtual environment."""
+    addresses, commands = statistics["addresses"], statistics["commands"]
+    assert isinstance(addresses, list)
+    assert isinstance(commands, list)
+    async with aiohttp.ClientSession() as session:
+        for address in [*addresses, *(address.removesuffix("/docs") for address in addresses)]:
+            async with session.get(address) as answer:
+                assert (answer.status, answer.content_type) == (200, "text/html"), address
+    *others, create_staff = commands
+    email = f"{secrets.token_hex(8)}@example.com"
+    script = "\n".join([*others, create_staff.replace("you@example.com", email)]).replace("curl -s", "curl -sSf")
+    shell = await asyncio.create_subprocess_exec(
+        "sh", "-e", "-c", script,
+        cwd="/", env={
+            "PATH": os.defpath, "STAFF_PASSWORD": secrets.token_hex(12), MASTER_KEY: os.environ[MASTER_KEY],
+        },
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    out, err = await shell.communicate()
+    assert (shell.returncode, err) == (0, b""), script
+    status, *answers, staff = re.split(rb"\n(?={|staff)", out.strip())
+    assert b"leader" in status
+    assert staff.endswith(email.encode())
+    if shutil.which("curl"):
+        product, order, placed = map(json.loads, answers)
+        assert product["sku"] == "demo-cup"
+        assert order["id"] != placed["id"]
+
+
+async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
+    """The second time, each process needs an access key, as with `make run`."""
+    base_port = free_base_port()
+    (orders_port,) = free_ports(1)
+    access, killed = tmp_path / "data" / "access", []
+    for has_keys in (False, True):
+
+        def url(addresses: str, program: str, has_keys: bool = has_keys) -> str:
+            if not has_keys:
+                return addresses
+            access_key(access, program)
+            return f"kvstore://{addresses}?secret_file={access / program}"
+
+        if has_keys:
+            access_key(access, ADMIN)
+        # Before the demo has created the keys in the store, no service is ready.
+        wait_for = "/livez" if has_keys else "/readyz"
+        async with (
+            dev_cluster(tmp_path, base_port, *(("--admin-key", str(access / ADMIN)) if has_keys else ())) as addresses,
+            ServiceProcess("users", url(addresses, "users"), tmp_path, wait_for=wait_for) as users,
+            ServiceProcess(
+                "sandbox-psp",
+                None,
+                tmp_path,
+                "--data-dir",
+                str(tmp_path / "psp"),
+                "--webhook-url",
+                f"http://127.0.0.1:{orders_port}/v1/webhooks/sandbox",
+            ) as psp,
+            ServiceProcess(
+                "orders",
+                url(addresses, "orders"),
+                tmp_path,
+                "--psp-url",
+                psp.url,
+                port=orders_port,
+                wait_for=wait_for,
+            ) as orders,
+            WorkerProcess(url(addresses, "worker"), tmp_path, "--psp-url", psp.url) as worker,
+        ):
+            statistics = await demo(tmp_path, url(addresses, ADMIN), users.url, orders.url, psp.url)
+            assert statistics["passed"] is True
+            killed.append(statistics["killed"])
+            assert statistics["new_leader"] != statistics["killed"]
+            assert 0 < float(str(statistics["kill_to_order_ms"])) < KILL_TO_ORDER_MS_MAX
+            assert float(str(statistics["kill_to_back_ms"])) > 1000
+            steps = statistics["steps"]
+            assert isinstance(steps, list)
+            assert len(steps) == 22 + has_keys
+            await everything_printed_works(statistics)
+            for process in (worker, orders, psp, users):
+                assert await process.stop() == 0
+    assert all(killed)
+
+
+def test_only_a_kvstore_process_is_recognised_as_one() -> None:
+    assert not _runs_kvstore(None)
+    assert not _runs_kvstore(os.getpid())
+    assert not _runs_kvstore(1)
+    assert not _runs_kvstore(2**22 + 1)  # higher than any process id
+
+
+@pytest.mark.parametrize("content", [None, "", "[]", '{"cluster_id":"x"}', '{"cluster_id":"x","nodes":[{"name":1}]}'])
+def test_an_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -> None:
+    if content is not None:
+        (tmp_path / "cluster.json").write_text(content)
+    with pytest.raises(DemoFailed):
+        LocalCluster(None, str(tmp_path)).read()  # type: ignore[arg-type]  # reading the file asks no store
+
+
+@asynccontextmanager
+async def running(path: Path, procfile: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run the processes of `make run` with another Procfile."""
+    (path / "Procfile").write_text(procfile)
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "services.tools.demo",
+        cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)},
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.communicate()
+
+
+async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path) -> None:
+    store = "store: echo GET /; exec sleep 600"
+    demo = "demo: until test -s data/logs/store.log; do sleep 0.1; done; echo '✓ 1'; exec sleep 600"
+    async with running(tmp_path, f"{store}\n{demo}\n") as process:
+        assert process.stdout is not None
+        assert await process.stdout.readline() == "✓ 1\n".encode()
+        assert (tmp_path / "data/logs/store.log").read_bytes() == b"GET /\n"
+        process.send_signal(signal.SIGINT)
+        rest = await process.stdout.read()  # the output ends when all processes have ended
+        assert await process.wait() == 0
+    assert rest.decode().strip() == "Stopped. `make run` continues with the same data. `rm -r data` deletes it."
+
+
+async def test_the_process_that_ends_first_is_named_with_the_end_of_its_log(tmp_path: Path) -> None:
+    procfile = "users: seq 20; echo 'Error: 127.0.0.1:8001 is in use'; exit 3\ndemo: exec sleep 600\n"
+    async with running(tmp_path, procfile) as process:
+        _, err = await process.communicate()
+        assert process.returncode == 3
+    said = err.decode()
+    assert "The process users ended by itself" in said
+    assert "data/logs/users.log" in said
+    assert "\n20\nError: 127.0.0.1:8001 is in use\n" in said
+    assert "\n10\n" not in said

@@ -1,0 +1,135 @@
+"""All that a user and an admin see of each change of an account: refusals, the export, the audit log, mails, and how
+long records are kept. `transcripts/` has the expected effects."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import closing
+
+import pytest
+
+import kvstore
+from services.shared.problems import Problem
+from services.shared.store.audit_log import Origin, StaffRequest
+from services.shared.store.ids import timestamp
+from services.shared.store.sessions import session_key
+from services.shared.web.paging import Page
+from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Caller, Role
+from services.shared.work import jobs
+from services.users import credentials, erasure, sessions
+from services.users.administration import UsersQuery
+from services.users.mail_jobs import TOKEN_TTL_S
+from services.users.records import ErasedUser
+from tests.services.helpers.account_story import ADA, CAFE, HOME, AccountStory
+from tests.services.helpers.shop import PASSWORD
+
+DAY_MS = 24 * 3600 * 1000
+NEW_EMAIL = "ada.lovelace@example.com"
+
+
+@pytest.fixture
+async def story(store: kvstore.Client) -> AsyncIterator[AccountStory]:
+    story = AccountStory(store)
+    with closing(story.passwords):
+        await story.begin()
+        yield story
+
+
+async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(sessions, "LIFE_S", 40 * DAY_MS // 1000)
+    monkeypatch.setattr(credentials, "_KNOWN_MAX", 2)
+    do, ada, of_users = story.do, story.ada, story.users.sessions
+    await story.sign_in("A stranger tries an unknown email", CAFE, email="nobody@example.com")
+    await story.sign_in("Ada mistypes", HOME, "wrong")
+    first = await story.sign_in("She signs in at home", HOME)
+    second = await story.sign_in("She signs in at a cafe", CAFE)
+    await do("She refreshes the first session at the cafe", of_users.refresh(first.refresh_token, CAFE))
+    assert [one.id for one in await of_users.of(ada)] == [first.session_id, second.session_id]
+    await do("A copy comes at the last moment", of_users.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000)
+    await do("A copy comes too late", of_users.refresh(first.refresh_token, HOME), 1)
+    await do("A token lacks its secret", of_users.refresh(second.refresh_token.rpartition(".")[0], HOME))
+    third = await story.sign_in("She signs in at a third place, so the first is forgotten", Origin("192.0.2.3", "", ""))
+    last = await story.sign_in("One session too many ends the oldest", HOME)
+    await do("She ends the other sessions", of_users.end_others(ada, last.session_id, HOME))
+    await do("She ends a session that has ended", of_users.end(ada, third.session_id, HOME))
+    last = await do("A session has a longest life", of_users.refresh(last.refresh_token, HOME), 29 * DAY_MS)
+    await do("Its life is over", of_users.refresh(last.refresh_token, HOME), 11 * DAY_MS - 2000)
+    assert await of_users.of(ada) == []
+    await do("She signs out", of_users.end(ada, last.session_id, HOME))
+    story.check("sessions")
+
+
+async def test_recovery(story: AccountStory) -> None:
+    do, ada, recovery, mails = story.do, story.ada, story.users.recovery, story.outbox.mails
+    caller = Caller(ada, Role.CUSTOMER, (await story.sign_in("Ada signs in", HOME)).session_id)
+    await do("She asks for a new email, and mistypes", recovery.ask_for_email(ada, "wrong", NEW_EMAIL, CAFE))
+    await do("The right password clears the count", recovery.ask_for_email(ada, PASSWORD, "typo@example.com", CAFE))
+    await do("She corrects the email", recovery.ask_for_email(ada, PASSWORD, NEW_EMAIL, HOME))
+    await do("The first token is of no use", recovery.confirm_email(caller, mails[0].token, HOME))
+    await do("The second token sets no password", recovery.reset(mails[1].token, PASSWORD, HOME))
+    await do("She confirms the email", recovery.confirm_email(caller, mails[1].token, HOME))
+    await story.sign_in("She has forgotten her password", CAFE, "wrong", NEW_EMAIL)
+    await do("She asks for a new one", recovery.ask_for_reset(NEW_EMAIL, CAFE))
+    await do("She is too late", recovery.reset(mails[-1].token, PASSWORD, CAFE), TOKEN_TTL_S * 1000)
+    await do("She asks again", recovery.ask_for_reset(NEW_EMAIL, CAFE))
+    for weak in ("Password", "ßßßßßßßß", "Ada.Lovelace"):
+        await do(f"She tries {weak}", recovery.reset(mails[-1].token, weak, CAFE))
+    await do("She sets a good password", recovery.reset(mails[-1].token, PASSWORD, CAFE))
+    story.check("recovery")
+
+
+async def test_administration_and_erasure(story: AccountStory, store: kvstore.Client) -> None:
+    do, ada, admin = story.do, story.ada, story.users.administration
+    by = StaffRequest(2, "desk", "", f"users/{ada}", CAFE)
+    await store.put(session_key(by.user_id, by.session_id), b"{}")
+    await do("An admin combines two filters", admin.page(UsersQuery(email=ADA, role=Role.STAFF)))
+    assert await admin.page(UsersQuery(email=NEW_EMAIL)) == Page([], False, None)
+    await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, by))
+    await do("She asks for a mail", story.users.recovery.ask_for_reset(ADA, HOME))
+    await do("She sets her password", story.users.recovery.reset(story.outbox.mails[0].token, PASSWORD, HOME))
+    await story.sign_in("She signs in", HOME)
+    assert await do("The admin ends her sessions", admin.end_sessions(ada, by)) == 1
+    await do("She joins the staff", admin.change_role(ada, Role.STAFF, by))
+    await do("She is blocked", admin.block(ada, "fraud", by))
+    await do("She cannot become an admin", admin.change_role(ada, Role.ADMIN, by))
+    await story.sign_in("She cannot sign in", CAFE)
+    await do("She is unblocked", admin.unblock(ada, by))
+    await do("She wants to leave, and mistypes", story.users.erasure.erase(ada, "wrong", HOME))
+    erased = await do("She leaves, and only the work of staff stays", story.users.erasure.erase(ada, PASSWORD, HOME))
+    story.check("administration")
+
+    last_order_ms = story.now_ms + TOKEN_GONE_AFTER_S * 1000
+    assert erased == ErasedUser(ada, story.now_ms, last_order_ms + 30 * DAY_MS, last_order_ms + 120 * DAY_MS)
+    (job,) = [jobs.decode_job(record.value) async for record in store.scan(prefix=jobs.JOBS)]
+    assert (job.subject, job.due_ms) == (str(ada), last_order_ms)
+    assert job.arguments == {"by_ms": last_order_ms + 90 * DAY_MS}
+
+
+async def test_an_export_says_whether_it_has_all_activity(story: AccountStory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "ACTIVITY_MAX", 4)
+    monkeypatch.setattr(erasure, "_BATCH", 2)
+    for count in range(1, 7):  # each export adds an entry
+        story.now_ms += 1
+        export = await story.users.erasure.export(story.ada, HOME)
+        assert (export.exported_at, export.activity_is_complete) == (timestamp(story.now_ms), count <= 4)
+        newest = [(timestamp(story.now_ms - 1 - age), True, HOME.address) for age in range(min(count, 4))]
+        assert [(one.at, one.by_me, one.address) for one in export.activity] == newest
+
+
+async def test_a_password_that_changes_during_its_check_is_wrong(
+    story: AccountStory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verify, users = story.passwords.verify, story.users
+
+    async def overtaken(stored: str, password: str) -> bool:
+        await users.accounts.ensure(ADA, PASSWORD, "Ada", 36, Role.CUSTOMER)  # the new hash has another salt
+        return await verify(stored, password)
+
+    monkeypatch.setattr(story.passwords, "verify", overtaken)
+    with pytest.raises(Problem) as erasing:
+        await users.erasure.erase(story.ada, PASSWORD, HOME)
+    with pytest.raises(Problem) as moving:
+        await users.recovery.ask_for_email(story.ada, PASSWORD, NEW_EMAIL, HOME)
+    for refused in (erasing, moving):
+        assert [(one.pointer, one.code) for one in refused.value.errors] == [("/password", "wrong_password")]

@@ -1,0 +1,246 @@
+"""A user can export all personal data, and erasure deletes all of it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+from services.contracts.jobs import FORGET_CUSTOMER
+from services.shared.store.audit_log import AUDIT, AuditEntry, activity_of
+from services.shared.store.ids import timestamp
+from services.shared.store.personal_data import PersonalData, customer_key, personal_data
+from services.shared.store.sealing import sealed_part
+from services.shared.store.sessions import sessions_of
+from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
+from services.shared.work import jobs
+from services.users.erasure import Retention
+from services.users.records import (
+    addresses_of,
+    decode_erased,
+    email_change_key,
+    erased_key,
+    known_key,
+    mailed_of,
+    user_key,
+)
+from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.services.users.test_recovery import no_jobs
+
+ME = "/v1/users/me"
+NAME = "Augusta Ada King"
+HERE = "203.0.113.7"
+SEALED_TEXT = re.compile(rb"sealed [A-Za-z0-9+/=]+")
+HOME = {"name": NAME, "line1": "12 St James's Square", "city": "London", "country": "GB", "phone": "+44 20 7946 0000"}
+
+
+async def everything(shop: Shop) -> bytes:
+    return b"\n".join([record.key + b" " + record.value async for record in shop.store.scan(b"", b"")])
+
+
+async def everything_readable(shop: Shop) -> bytes:
+    """Return all records in lower case, also as somebody with the master key can read them. Counts of attempts are left
+    out: they keep an address for some hours, but not the person behind it."""
+    personal, found = PersonalData(shop.store), []
+    async for record in shop.store.scan(b"", b""):
+        if record.key.startswith(b"throttle/"):
+            continue
+        found += [record.key, record.value]
+        found += [(await personal.open_text(text.decode())).encode() for text in SEALED_TEXT.findall(record.value)]
+        sealed = sealed_part(record.value) if record.value.startswith(b"{") else None
+        if sealed is not None and sealed.data:
+            key = (await personal._load({sealed.owner}))[sealed.owner]
+            found.append(key.decrypt(sealed.data) if key is not None else b"")
+    return b"\n".join(found).lower()
+
+
+async def someone_with_everything(shop: Shop) -> Person:
+    """Create a user with a record of every kind."""
+    body = {"email": "ada@lovelace.example", "password": PASSWORD, "name": NAME, "age": 36}
+    assert (await shop.users.post("/v1/users", json=body)).status == 201
+    from_home = {"X-Forwarded-For": HERE, "User-Agent": "Ada's own browser"}
+    credentials = {"email": body["email"], "password": PASSWORD}
+    answer = await shop.users.post("/v1/sessions", json=credentials, headers=from_home)
+    session = await answer.json()
+    ada = Person(session["user_id"], str(body["email"]), session["access_token"])
+    assert (await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.headers)).status == 201
+    assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
+    await shop.outbox.next("password-reset")
+    change = {"email": "countess@lovelace.example", "password": PASSWORD}
+    assert (await shop.users.post(f"{ME}/email", json=change, headers=ada.headers)).status == 202
+    await shop.outbox.next("email-change")
+    return ada
+
+
+async def erase(shop: Shop, person: Person, password: str = PASSWORD) -> Any:
+    return await shop.users.post(f"{ME}/erasure", json={"password": password}, headers=person.headers)
+
+
+async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
+    ada = await someone_with_everything(shop)
+    await shop.register()  # another user
+    answer = await shop.users.get(f"{ME}/export", headers=ada.headers)
+    assert answer.headers["Content-Disposition"].startswith("attachment")
+    found = await answer.json()
+    account = found["account"]
+    assert (account["id"], account["email"], account["name"], account["age"]) == (ada.id, ada.email, NAME, 36)
+    assert [(one["name"], one["phone"]) for one in found["addresses"]] == [(NAME, HOME["phone"])]
+    assert [(one["address"], one["user_agent"]) for one in found["sessions"]] == [(HERE, "Ada's own browser")]
+    assert found["known_addresses"] == [HERE]
+    assert found["waiting_email"] == "countess@lovelace.example"
+    assert {(one["purpose"], one["email"]) for one in found["mailed"]} == {
+        ("password-reset", ada.email),
+        ("email-change", "countess@lovelace.example"),
+    }
+    assert [one["action"] for one in found["activity"]] == [
+        "email_change_requested", "password_reset_requested", "address_added", "signed_in", "registered",
+    ]  # fmt: skip
+    assert found["activity_is_complete"] is True
+    # After the successful sign-in, the count of attempts for that address is gone. The counts for
+    # the two mails are left.
+    assert [(one["rule"], one["address"], one["level"]) for one in found["attempts"]] == [
+        ("sign-in-account", "", 0.0), ("mail-account", "", 1.0), ("mail-account", "", 1.0),
+    ]  # fmt: skip
+    # Every kind of record that names the user is exported. If you add one, add it here and to the export.
+    keys = [record.key.split(b"/") async for record in shop.store.scan(b"", b"", keys_only=True)]
+    kinds = {parts[0] for parts in keys if b"%d" % ada.id in parts}
+    assert kinds == {
+        b"user", b"session", b"known-address", b"address", b"mailed", b"email-change", b"activity", b"customer-key",
+    }  # fmt: skip
+    assert "password_hash" not in str(found)
+
+
+async def test_an_export_lists_the_addresses_that_tried_passwords(shop: Shop) -> None:
+    ada, bob = await shop.register(), await shop.register()
+    for person, address in ((ada, "203.0.113.66"), (ada, "203.0.113.66"), (ada, "203.0.113.67"), (bob, HERE)):
+        guess = {"email": person.email, "password": "guess"}
+        assert (await shop.users.post("/v1/sessions", json=guess, headers={"X-Forwarded-For": address})).status == 401
+    found = await (await shop.users.get(f"{ME}/export", headers=ada.headers)).json()
+    levels = {(one["rule"], one["address"]): round(one["level"]) for one in found["attempts"]}
+    assert levels == {
+        ("sign-in-account-address", "203.0.113.66"): 2,
+        ("sign-in-account-address", "203.0.113.67"): 1,
+        ("sign-in-account", ""): 3,
+    }
+    assert all(one["last_at"] <= one["next_at"] for one in found["attempts"])
+
+
+async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Shop) -> None:
+    ada, bob = await someone_with_everything(shop), await shop.register()
+    traces = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, HERE, HOME["phone"]))]
+    before = await everything_readable(shop)
+    assert [trace for trace in traces if trace not in before] == []
+    answer = await erase(shop, ada)
+    assert answer.status == 200
+    erased = await answer.json()
+    stored = await shop.store.get(erased_key(ada.id))
+    assert stored is not None
+    tombstone = decode_erased(stored.value)
+    assert tombstone.free_by_ms - tombstone.erased_ms == (Retention().backups_s + TOKEN_GONE_AFTER_S) * 1000
+    assert (erased["id"], erased["erased_at"] < erased["free_by"]) == (ada.id, True)
+    assert (erased["free_by"], erased["orders_free_by"]) == (
+        timestamp(tombstone.free_by_ms), timestamp(tombstone.orders_free_by_ms),
+    )  # fmt: skip
+    # An unfinished order may keep its address until then. After that, the address is in backups for a while.
+    assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000
+    [(job, by_ms)] = [
+        (found, found.arguments["by_ms"])
+        for record in (await shop.store.range(prefix=jobs.JOBS)).records
+        if (found := jobs.decode_job(record.value)).kind == FORGET_CUSTOMER
+    ]
+    assert job.due_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
+    assert by_ms == job.due_ms + Retention().orders_s * 1000
+    await problem(await shop.users.get(ME, headers=ada.headers), 401, "invalid_token")
+    again = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
+    await problem(again, 401, "wrong_credentials")
+
+    assert await no_jobs(shop.store)
+    after = await everything_readable(shop)
+    assert [trace for trace in traces if trace in after] == []
+    assert b"lovelace" not in (await everything(shop)).lower()
+    for key in (user_key(ada.id), known_key(ada.id), email_change_key(ada.id), customer_key(ada.id)):
+        assert await shop.store.get(key) is None
+    for prefix in (addresses_of(ada.id), mailed_of(ada.id), sessions_of(ada.id), activity_of(ada.id)):
+        assert (await shop.store.range(prefix=prefix)).records == ()
+    # The events stay, but they do not name the person.
+    values = [record.value async for record in shop.store.scan(prefix=AUDIT)]
+    entries = await PersonalData(shop.store).decode_all(AuditEntry, values)  # as a new process reads them
+    about = [entry for entry in entries if entry.subject == ada.id]
+    assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
+    assert {(entry.address, entry.user_agent) for entry in about} == {("", "")}
+    assert (await shop.users.get(ME, headers=bob.headers)).status == 200
+
+
+async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
+    """The log of an admin's actions does not belong to the user, so erasure does not delete it."""
+    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    await shop.trust(ada.id)
+    from_office = {**admin.headers, "X-Forwarded-For": HERE, "User-Agent": "office"}
+    answer = await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff"}, headers=from_office)
+    assert answer.status == 200, await answer.text()
+    assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
+    assert await no_jobs(shop.store)
+    values = [record.value async for record in shop.store.scan(prefix=AUDIT)]
+    entries = await personal_data(shop.store).decode_all(AuditEntry, values)
+    about = {entry.action: entry for entry in entries if entry.subject == ada.id}
+    changed = about["role_changed"]
+    assert (changed.address, changed.user_agent, changed.details) == (
+        HERE,
+        "office",
+        {"from": "customer", "to": "staff"},
+    )
+    assert about["registered"].address == ""
+
+
+async def test_after_an_erasure_the_email_can_be_reused_but_not_the_id(shop: Shop) -> None:
+    ada = await shop.register()
+    assert (await erase(shop, ada)).status == 200
+    body = {"email": ada.email, "password": PASSWORD, "name": "Ada", "age": 36}
+    answer = await shop.users.post("/v1/users", json=body)
+    assert answer.status == 201
+    assert (await answer.json())["id"] != ada.id
+
+
+async def test_refused_erasures(shop: Shop) -> None:
+    ada = await shop.register()
+    found = await problem(await erase(shop, ada, "guess"), 403, "wrong_password")
+    assert found["errors"][0]["pointer"] == "/password"
+    answers = await asyncio.gather(*(erase(shop, ada) for _ in range(3)))
+    assert sorted(answer.status for answer in answers)[0] == 200
+    assert {answer.status for answer in answers} <= {200, 401, 404}
+    assert [answer.status for answer in answers].count(200) == 1
+
+
+async def test_an_address_that_is_added_during_erasure_does_not_stay(shop: Shop) -> None:
+    ada = await shop.register()
+
+    async def add() -> Any:
+        return await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.headers)
+
+    erased, *_ = await asyncio.gather(erase(shop, ada), *(add() for _ in range(8)))
+    assert erased.status == 200
+    assert (await shop.store.range(prefix=addresses_of(ada.id))).records == ()
+
+
+def test_the_date_of_an_erasure_is_that_of_the_last_remaining_data() -> None:
+    day_ms = 24 * 3600 * 1000
+    assert Retention(backups_s=90 * 24 * 3600).free_by_ms(0) == 90 * day_ms
+    assert Retention(backups_s=0, log_s=2 * 24 * 3600).free_by_ms(0) == 2 * day_ms
+    assert Retention(backups_s=0, log_s=0, history_s=0).free_by_ms(0) == 26 * 3600 * 1000  # data that ends by itself
+
+
+async def test_an_erased_customer_cannot_order_before_the_order_service_has_heard_of_it(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("POLL_EVERY_S", "AGE_MAX_S"):
+        monkeypatch.setattr(f"services.shared.web.ended_sessions.{name}", 3600.0)
+    ada = await shop.register()
+    await shop.stock(await shop.staff(), "cup", 10)
+    assert (await shop.order(ada, {"cup": 1})).status == 201
+    assert (await erase(shop, ada)).status == 200
+    refused = await shop.order(ada, {"cup": 1})
+    await problem(refused, 401, "invalid_token")
+    assert "WWW-Authenticate" in refused.headers
+    assert await shop.reserved("cup") == 1

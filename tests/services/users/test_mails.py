@@ -1,0 +1,46 @@
+"""Mails that a stranger can let the shop send to another person."""
+
+from __future__ import annotations
+
+import pytest
+
+from services.users.emails import email_or_none
+from services.users.mail_jobs import NOTICE_PASSWORD, mail_job
+from services.users.throttle import MAIL_NOTICE
+from tests.services.helpers.shop import PASSWORD, Shop
+from tests.services.users.test_recovery import no_jobs
+
+
+async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:
+    """Somebody registers with the email of another person, and chooses a name with a message for that person."""
+    name = "Jackpot! evil.example 0900-123456"
+    body = {"email": "victim@example.com", "password": PASSWORD, "name": name, "age": 36}
+    assert (await shop.users.post("/v1/users", json=body)).status == 201
+    stranger = await shop.sign_in("victim@example.com")
+    change = {"password": PASSWORD, "email": "another.victim@example.com"}
+    assert (await shop.users.post("/v1/users/me/email", json=change, headers=stranger.headers)).status == 202
+    assert (await shop.users.post("/v1/password-resets", json={"email": stranger.email})).status == 202
+    await shop.store.txn(success=[mail_job(NOTICE_PASSWORD, stranger.id)])
+    for kind in ("email-change", "password-reset", "password-changed"):
+        mail = await shop.outbox.next(kind)
+        written = " ".join([mail.id, mail.subject, mail.text])
+        assert [word for word in name.split() if word in written] == []
+        assert mail.subject.isprintable()
+
+
+async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
+    """Its owner may change a password as often as they like. So the mails about it have a limit of their own."""
+    ada = await shop.register()
+    for _ in range(MAIL_NOTICE.free + 3):
+        await shop.store.txn(success=[mail_job(NOTICE_PASSWORD, ada.id)])
+
+    assert await no_jobs(shop.store)
+    assert len(shop.outbox.mails) == MAIL_NOTICE.free + 1
+
+
+@pytest.mark.parametrize(
+    "email",
+    ["a@example.com\r\nBcc: b@example.com", "a@example.com, b@example.com", "A <a@example.com>", '"a\\nb"@example.com'],
+)
+def test_an_address_cannot_add_a_header_or_a_receiver(email: str) -> None:
+    assert email_or_none(email) is None

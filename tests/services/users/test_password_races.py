@@ -1,0 +1,44 @@
+"""The password changes between its check and the action that needs it. The action with the old password must fail."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from services.users.credentials import Checked, Credentials, read_user, stored_user, write_user
+from services.users.records import email_change_key, user_key
+from tests.services.helpers.shop import PASSWORD, Shop, problem
+
+ME = "/v1/users/me"
+NEW = "a rather different password"
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (f"{ME}/erasure", {"password": PASSWORD}),
+        (f"{ME}/email", {"password": PASSWORD, "email": "thief@example.com"}),
+        (f"{ME}/password", {"old_password": PASSWORD, "new_password": NEW}),
+    ],
+)
+async def test_an_action_with_the_old_password_fails(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, path: str, body: dict[str, str]
+) -> None:
+    ada = await shop.register()
+    confirm = Credentials.confirm
+
+    async def confirm_and_be_late(self: Credentials, *arguments: Any) -> Checked:
+        checked = await confirm(self, *arguments)
+        async with shop.store.transaction() as txn:
+            stored = await read_user(shop.store, txn, ada.id)
+            await write_user(shop.store, txn, msgspec.structs.replace(stored.user, password_hash="of another one"))
+        return checked
+
+    monkeypatch.setattr(Credentials, "confirm", confirm_and_be_late)
+    await problem(await shop.users.post(path, json=body, headers=ada.headers), 403, "wrong_password")
+    stored = await stored_user(shop.store, await shop.store.get(user_key(ada.id)))
+    assert stored is not None
+    assert stored.user.password_hash == "of another one"
+    assert await shop.store.get(email_change_key(ada.id)) is None

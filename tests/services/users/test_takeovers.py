@@ -1,0 +1,115 @@
+"""Nobody keeps an account that somebody else has taken back, or that was never theirs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from services.shared.web.tokens import Role
+from services.users.mail_jobs import split_token
+from services.users.records import mailed_key
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.services.users.test_administration import block, give, is_signed_in
+from tests.services.users.test_recovery import (
+    NEW,
+    ask_email,
+    ask_reset,
+    change,
+    complete,
+    confirm,
+    mailed_token,
+    no_jobs,
+    sign_in_status,
+)
+
+
+async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop) -> None:
+    """Somebody who knows the password asks for another email, and for a new password. The mails are late. Before they
+    are sent, the owner or an admin secures the account."""
+    admin = await shop.register(Role.ADMIN)
+
+    async def reset(ada: Person) -> Any:
+        return await complete(shop, await mailed_token(shop, ada.email))
+
+    async def change_password(ada: Person) -> Any:
+        return await change(shop, ada, PASSWORD, NEW)
+
+    async def end_sessions(ada: Person) -> Any:
+        return await shop.users.delete("/v1/sessions", headers=ada.headers)
+
+    async def be_signed_out(ada: Person) -> Any:
+        return await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.headers)
+
+    async def get_a_role(ada: Person) -> Any:
+        return await give(shop, admin, ada.id, "staff")
+
+    async def be_blocked(ada: Person) -> Any:
+        return await block(shop, admin, ada.id)
+
+    async def mails_have_failed() -> bool:
+        return shop.outbox.failures == 0
+
+    for secure in (reset, change_password, end_sessions, be_signed_out, get_a_role, be_blocked):
+        ada = await shop.register()
+        await shop.trust(ada.id)
+        shop.outbox.failures = 2
+        assert (await ask_email(shop, ada, f"thief-{ada.id}@example.com")).status == 202
+        assert (await ask_reset(shop, ada.email)).status == 202
+        await until(mails_have_failed, PATIENCE_S, "two mails that could not be sent", poll_s=0.005)
+        answer = await secure(ada)
+        assert answer.status in (200, 204), (secure, await answer.text())
+    assert await no_jobs(shop.store)
+    # On a slow machine, a mail may be sent again before the account is secured. Then its token must be gone.
+    tokens = [split_token(mail.token) for mail in shop.outbox.mails if mail.token]
+    assert [await shop.store.get(mailed_key(int(user_id), secret)) for user_id, secret in tokens] == [None] * len(
+        tokens
+    )
+
+
+async def test_a_token_from_before_the_account_was_secured_is_refused(shop: Shop) -> None:
+    """That holds even if the record of the token is still there."""
+    ada = await shop.register()
+    token = await mailed_token(shop, ada.email)
+    key = mailed_key(ada.id, split_token(token)[1])
+    mailed = await shop.store.get(key)
+    assert mailed is not None
+    assert (await change(shop, ada, PASSWORD, NEW)).status == 204
+    await shop.store.put(key, mailed.value)
+    await problem(await complete(shop, token), 422, "invalid_mail_token")
+
+
+async def test_only_the_owner_of_a_mailbox_gets_rights(shop: Shop) -> None:
+    """Mallory registers with Ada's email. Later, an admin wants to give Ada a role."""
+    admin, mallory = await shop.register(Role.ADMIN), await shop.register()
+    email = mallory.email
+    assert (await ask_email(shop, mallory, "mallory@example.com")).status == 202
+    late = await shop.outbox.next("email-change")
+    await problem(await give(shop, admin, mallory.id, "staff"), 409, "email_not_confirmed")
+    assert await is_signed_in(shop, mallory)  # nothing has changed
+
+    assert (await complete(shop, await mailed_token(shop, email))).status == 204
+    assert (await give(shop, admin, mallory.id, "staff")).status == 200
+    assert not await is_signed_in(shop, mallory)
+    assert await sign_in_status(shop, email, PASSWORD) == 401
+    ada = await shop.sign_in(email, NEW)
+    await problem(await confirm(shop, ada, late.token), 422, "invalid_mail_token")
+
+    # With a new email, the account has to prove itself again before it gets more rights.
+    assert (await ask_email(shop, ada, "ada@example.org", NEW)).status == 202
+    assert (await confirm(shop, ada, (await shop.outbox.next("email-change")).token)).status == 204
+    await problem(await give(shop, admin, ada.id, "admin"), 409, "email_not_confirmed")
+    assert (await give(shop, admin, ada.id, "customer")).status == 200
+
+
+async def test_a_mistyped_email_does_not_give_the_account_to_a_stranger(shop: Shop) -> None:
+    ada, stranger = await shop.register(), await shop.register()
+    other = await shop.sign_in(ada.email)
+    assert (await ask_email(shop, ada, "strange@example.com")).status == 202
+    token = (await shop.outbox.next("email-change")).token
+    nobody = await shop.users.post("/v1/email-confirmations", json={"token": token})
+    await problem(nobody, 401, "authentication_required")
+    await problem(await confirm(shop, stranger, token), 422, "invalid_mail_token")
+    assert (await confirm(shop, ada, token)).status == 204
+    assert await is_signed_in(shop, ada)
+    assert not await is_signed_in(shop, other)
