@@ -48,7 +48,6 @@ TESTS = (
     "tests/kvstore/client/test_transaction.py",
     "tests/kvstore/test_embedded.py",
     "tests/kvstore/state/*.py",
-    "tests/services/orders/*.py",
     "tests/services/**/*.py",
 )
 NOT_AMONG_THEM = (

@@ -76,7 +76,7 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
                 break
             order = decode_order(record.value)
             if starts.start <= order.created_ms < starts.stop:
-                sums[(order.created_ms - starts.start) // starts.interval].add(order)
+                sums[(order.created_ms - starts.start) // starts.step].add(order)
     intervals = [
         IntervalStatistics(timestamp(start_ms), one.placed, one.paid, one.lost, dict(sorted(one.revenue.items())))
         for start_ms, one in zip(starts, sums, strict=True)
