@@ -15,10 +15,9 @@ writes all the time: the unavailability is its longest wait. Faults follow one a
 | `load.py` | the workers, their epochs, and the prober |
 | `meter.py` | the measurements, and the calculations with them |
 | `campaign.py` | runs everything, and decides what a violation is |
-| `report.py` `plot.py` `terminal.py` | the output for people |
+| `report.py` `plot.py` | the tables and the plot of the report |
 
-The results are `build/chaos/report.md` (with `chaos.svg`) and `report.json`. After a violation the exit code is
-1, and the nodes' logs and directories stay in `build/chaos/nodes`. `make test` runs short parts of a campaign:
+`tests/campaign.py` runs it, and writes `build/chaos/report.md`. `make test` runs short parts of a campaign:
 tests/cluster has `test_partitions.py` and `test_under_load.py`. `tests/selftests/test_chaos_campaign.py` shows
 that a campaign can fail.
 

@@ -15,20 +15,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Sequence
 from pathlib import Path
 from random import Random
-from typing import Protocol
+from typing import Annotated, Literal
 
 import msgspec
 
 from bench.results import percentile
+from tests.campaign import Campaign, Promise, Violation, checking, clock, option, together
 from tests.chaos.cluster import ProxiedCluster
 from tests.chaos.faults import Fault, KillLeader
 from tests.chaos.load import Load
 from tests.chaos.meter import Meter, Span, longest_gap, slowest
+from tests.chaos.report import PLOT, Statistics, details_of, statistics_of
 from tests.chaos.schedule import Planned, only_leader_kills, schedule
-from tests.checkers.verdict import Inconsistent
+from tests.cluster.harness import COMMAND
 
 # Writes go on as soon as a majority is connected. But a client may first wait for a deaf connection (2 s), a node may
 # have to start (1 s), and the machine may be busy.
@@ -45,70 +48,39 @@ FINISH_S = 180.0
 # With small limits, the logs and stores take a few megabytes. A store that grows without end is also a fault.
 DISK_BYTES_MAX = 4 * 1024**3
 _LOOK_S = 0.05
-
-
-class Violation(Exception):
-    """Raised when something happened that must not. `rule` names the broken rule."""
-
-    def __init__(self, rule: str, message: str) -> None:
-        super().__init__(f"{rule}: {message}")
-        self.rule = rule
-        self.message = message
+# With small limits, logs are cut, stores flushed and snapshots sent all the time.
+MAINS = {"small": "tests.cluster.small_limits", "product": COMMAND}
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    minutes: float = 20.0
-    seed: int = 1
-    nodes: int = 3
+    minutes: Annotated[float, option("minutes with faults")] = 20.0
+    seed: Annotated[int, option("decides the order of the faults")] = 1
+    nodes: Annotated[Literal[3, 5], option("3 or 5")] = 3
+    limits: Annotated[
+        Literal["small", "product"], option("small: nodes cut logs and flush all the time; product: the usual limits")
+    ] = "small"
+    only: Annotated[str, option("use only kinds of fault whose names contain this")] = ""
+    plan: Annotated[int, option("print this many faults of the schedule, and run nothing")] = 0
     workers: int = 2
     """The number of workers in each workload that comes in epochs."""
     pause_s: float = 0.02
     """A worker's pause between two steps."""
-    only: str = ""
-    """Use only kinds of fault whose names contain this."""
-    main: str = "tests.cluster.small_limits"
-    """The program of a node: the `kvstore` command itself, or with limits so small that logs are cut, stores flushed
-    and snapshots sent all the time."""
+    main: str = ""
+    """The program of a node, in place of the one that `limits` chooses."""
+
+    def __post_init__(self) -> None:
+        next(schedule(self.seed, self.only))  # raises ValueError if `only` leaves nothing
 
 
-class Watcher(Protocol):
-    """Receives the progress of a campaign. The terminal is one."""
+class Chaos(Campaign[Options]):
+    title = "The store under faults"
 
-    def planned(self, planned: Planned) -> None: ...
-
-    def struck(self, fault: Fault) -> None: ...
-
-    def over(self, span: Span) -> None: ...
-
-    def says(self, text: str) -> None: ...
-
-
-class _Nobody:
-    """Ignores everything."""
-
-    def planned(self, planned: Planned) -> None: ...
-
-    def struck(self, fault: Fault) -> None: ...
-
-    def over(self, span: Span) -> None: ...
-
-    def says(self, text: str) -> None: ...
-
-
-class Campaign:
-    """A campaign. Create it, run it once, then read `spans`, `meter` and `violations`."""
-
-    def __init__(
-        self, options: Options, path: Path, watcher: Watcher | None = None, plan: Sequence[Planned] | None = None
-    ) -> None:
+    def __init__(self, options: Options, out: Path, plan: Sequence[Planned] | None = None) -> None:
         """`plan`: run these faults, however long they take, and promise nothing about them. None: the seed chooses."""
-        self.options = options
-        self.path = path
+        super().__init__(options, out)
         self._plan = plan
-        self.watcher = watcher or _Nobody()
         self.meter = Meter()
         self.spans: list[Span] = []
-        self.violations: list[Violation] = []
         self.judged: dict[str, int] = {}
         """Workload -> the number of its histories that were checked and are valid."""
         self.digest = ""
@@ -116,17 +88,13 @@ class Campaign:
         self.longest_lag_s = 0.0
         self.longest_calm_s = 0.0
         """The longest time without an acknowledged write while there was no fault."""
-        self._began = time.monotonic()
         self._fault: Fault | None = None
 
-    def now(self) -> float:
-        return time.monotonic() - self._began
-
-    async def run(self) -> None:
-        """Run the campaign. Violations are not raised, but collected in `violations`."""
+    async def play(self) -> None:
         options = self.options
-        async with ProxiedCluster(self.path, options.nodes, seed=options.seed, main=options.main) as cluster:
-            self._began = time.monotonic()
+        main = options.main or MAINS[options.limits]
+        async with ProxiedCluster(self.path, options.nodes, seed=options.seed, main=main) as cluster:
+            self.began = time.monotonic()
             load = Load(
                 lambda: cluster.endpoints, self.meter, self.now,
                 seed=options.seed, workers=options.workers, pause_s=options.pause_s,
@@ -134,63 +102,36 @@ class Campaign:
             )  # fmt: skip
             try:
                 await load.start()
-                await self._until_it_fails(load.failure, cluster)
+                with checking("a fault could not be completed"):
+                    await together(self._faults(cluster), beside=(self._watch(cluster), _failure_of(load)))
                 self.lasted_s = self.now()
-                if not self.violations:
-                    await self._end(cluster, load)
+                await self._end(cluster, load)
             except Violation as violation:
-                self.violations.append(violation)
+                raise Violation(violation.rule, violation.message + self._during()) from violation
             finally:
                 self.lasted_s = self.lasted_s or self.now()
                 self.longest_lag_s = load.longest_lag_s
                 self.judged = dict(load.judged)
                 await load.close()
-                if self.violations:
-                    cluster.show_logs()
-        if self._plan is None and not self.violations:
-            self.violations += [
-                Violation("promise", f"{promise.text}: {promise.measured}")
-                for promise in promises(self.spans, options)
-                if not promise.kept
-            ]
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    async def _until_it_fails(self, failure: asyncio.Future[None], cluster: ProxiedCluster) -> None:
-        """Cause faults until the time is up. Raises Violation."""
-        faults = asyncio.create_task(self._faults(cluster))
-        watch = asyncio.create_task(self._watch(cluster))
-        try:
-            await asyncio.wait((faults, watch, failure), return_when=asyncio.FIRST_COMPLETED)
-            for first in (watch, failure, faults):
-                if first.done():
-                    try:
-                        first.result()
-                    except Exception as error:
-                        rule = (
-                            "a client got an unexpected error" if first is failure else "a fault could not be completed"
-                        )
-                        during = f" (during: {self._fault.kind}, {self._fault.note})" if self._fault else ""
-                        raise _violation_of(error, rule, during) from error
-        finally:
-            for task in (faults, watch):
-                task.cancel()
-            await asyncio.gather(faults, watch, return_exceptions=True)
+    def _during(self) -> str:
+        fault = self._fault
+        return f" (during: {fault.kind}, {fault.note})" if fault else ""
 
     async def _faults(self, cluster: ProxiedCluster) -> None:
         if self._plan is not None:
             for planned in self._plan:
                 await self._one(cluster, planned)
             return
-        lasts_s = 60 * self.options.minutes
-        kills_min = 0 if self.options.only else int(LEADER_KILLS_PER_MINUTE * self.options.minutes)
-        number = 0
-        for planned in schedule(self.options.seed, self.options.only):
-            if self.now() >= lasts_s:
-                break
-            await self._one(cluster, planned)
-            number = planned.number
-        more: Iterator[Planned] = only_leader_kills(self.options.seed, number)
+        options = self.options
+        lasts_s = 60 * options.minutes
+        kills_min = 0 if options.only else int(LEADER_KILLS_PER_MINUTE * options.minutes)
+        faults = schedule(options.seed, options.only)
+        while self.now() < lasts_s:
+            await self._one(cluster, next(faults))
+        more = only_leader_kills(options.seed, len(self.spans))
         while self.leader_kills < kills_min and self.now() < lasts_s * (1 + LONGER_MAX):
             await self._one(cluster, next(more))
 
@@ -199,10 +140,9 @@ class Campaign:
         return sum(span.kind == KillLeader.kind for span in self.spans)
 
     async def _one(self, cluster: ProxiedCluster, planned: Planned) -> None:
-        leader = await self._whole(cluster, "before")
+        leader = await self._whole(cluster, "before a fault")
         await self._writes_since(self.now(), "before a fault")
         calm_from = self.spans[-1].whole_at if self.spans else 0.0
-        self.watcher.planned(planned)
         fault = self._fault = planned.fault(cluster, leader, Random(planned.chance_seed), self.now)
         try:
             async with asyncio.timeout(FAULT_S):
@@ -210,17 +150,16 @@ class Campaign:
                 self.longest_calm_s = max(
                     self.longest_calm_s, longest_gap(self.meter.probe_acknowledged_at, calm_from, fault.struck_at)
                 )
-                self.watcher.struck(fault)
                 await asyncio.sleep(planned.holds_s)
                 if isinstance(fault, KillLeader):
                     # The other two must elect a leader without the third, so it starts only after that.
                     await self._writes_since(fault.struck_at, fault.kind)
                 await fault.end()
         except TimeoutError:
-            raise Violation("a fault could not be completed", f"{fault.kind} ({fault.note}) hung") from None
+            raise Violation("a fault could not be completed", f"it hung for {FAULT_S:g} s") from None
         ended_at = self.now()
         await self._writes_since(ended_at, fault.kind)
-        await self._whole(cluster, f"after: {fault.kind} ({fault.note})")
+        await self._whole(cluster, "after the fault")
         whole_at = self.now()
         gap_s = longest_gap(self.meter.probe_acknowledged_at, fault.struck_at, whole_at)
         slowest_s = slowest(self.meter.acknowledged_at, self.meter.latency_s, fault.struck_at, whole_at)
@@ -228,7 +167,8 @@ class Campaign:
             Span(planned.number, fault.kind, fault.note, fault.struck_at, ended_at, whole_at, gap_s, slowest_s)
         )
         self._fault = None
-        self.watcher.over(self.spans[-1])
+        held_s = ended_at - fault.struck_at
+        self.say(f"#{planned.number:<4}{fault.kind} ({fault.note})  held {held_s:.1f} s, no write for {gap_s:.2f} s")
         if cluster.disk_bytes() > DISK_BYTES_MAX:
             raise Violation("bounded disk", f"the nodes' directories hold more than {DISK_BYTES_MAX} bytes")
         await asyncio.sleep(planned.calm_s)
@@ -261,34 +201,51 @@ class Campaign:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def _end(self, cluster: ProxiedCluster, load: Load) -> None:
-        self.watcher.says("no more faults; reading everything, and comparing the replicas")
-        try:
+        self.say("no more faults; reading everything, and comparing the replicas")
+        with checking("the last histories"):
             async with asyncio.timeout(FINISH_S):
                 await load.stop()
                 await load.finish()
-        except Exception as error:
-            raise _violation_of(error, "the last histories", "") from error
         await self._whole(cluster, "at the end")
-        try:
+        with checking("replicas are equal"):
             self.digest = await cluster.converged(CONVERGE_S)
-        except AssertionError as error:
-            raise Violation("replicas are equal", str(error)) from None
+
+    # --- the output ---------------------------------------------------------------------------------------------------
+
+    def status(self) -> str:
+        acknowledged = self.meter.acknowledged_at
+        per_second = len(acknowledged) - bisect_left(acknowledged, self.now() - 1)
+        gap_s, kind = max(((span.unavailable_s, span.kind) for span in self.spans), default=(0.0, "none yet"))
+        return (
+            f"of {clock(60 * self.options.minutes)}  {per_second:5} ops/s  {len(self.spans)} faults, "
+            f"{self.leader_kills} leader kills  worst gap {gap_s:.2f} s ({kind}){self._during()}"
+        )
+
+    def promises(self) -> list[Promise]:
+        same = f"digest `{self.digest[:16]}…` on all" if self.digest else "not compared"
+        return [
+            *(promises(self.spans, self.options) if self._plan is None else []),
+            *(Promise(f"histories of `{name}` hold", f"{n} judged", True) for name, n in sorted(self.judged.items())),
+            Promise("replicas equal at the end", same, bool(self.digest)),
+        ]
+
+    def statistics(self) -> Statistics:
+        return statistics_of(self.meter, self.spans, self.lasted_s, self.longest_calm_s, self.longest_lag_s)
+
+    def details(self) -> list[str]:
+        return details_of(self.statistics())
+
+    def write_report(self) -> None:
+        from tests.chaos.plot import draw  # matplotlib is slow to import, and the short tests draw nothing
+
+        super().write_report()
+        draw(self.statistics(), f"{self.options.nodes} nodes, seed {self.options.seed}", self.out / PLOT)
 
 
-def _violation_of(error: Exception, rule: str, during: str) -> Violation:
-    if isinstance(error, Violation):
-        return error
-    if isinstance(error, Inconsistent):
-        return Violation(f"history: {error.rule}", error.message + during)
-    return Violation(rule, f"{type(error).__name__}: {error}{during}")
-
-
-class Promise(msgspec.Struct, frozen=True):
-    """A figure that a campaign must reach."""
-
-    text: str
-    measured: str
-    kept: bool
+async def _failure_of(load: Load) -> None:
+    """Wait until a worker fails, and raise that as a Violation."""
+    with checking("a client got an unexpected error"):
+        await asyncio.shield(load.failure)  # the load still needs its future after the faults
 
 
 LEADER_KILL_P95_S, LEADER_KILL_MAX_S = 1.5, 3.0

@@ -18,8 +18,9 @@ matplotlib.use("Agg")
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
+from tests.campaign import clock
 from tests.chaos.meter import LATENCY_WINDOW_S, WINDOW_S, Span
-from tests.chaos.report import ChaosReport, clock
+from tests.chaos.report import Statistics
 
 STRIP_S = 240.0
 # Colours that most colour-blind people can tell apart (Okabe and Ito).
@@ -46,7 +47,7 @@ def sort_of(kind: str) -> str:
     return "network"
 
 
-def draw(report: ChaosReport, path: Path) -> None:
+def draw(report: Statistics, subject: str, path: Path) -> None:
     """Draw the picture into a file. The suffix of the path decides its format."""
     strips = max(1, math.ceil(report.lasted_s / STRIP_S))
     length_s = max(report.lasted_s, 1.0) / strips
@@ -71,10 +72,7 @@ def draw(report: ChaosReport, path: Path) -> None:
         below.xaxis.set_major_formatter(lambda value, _: clock(value))
         _faults(above, below, report.spans, begin, begin + length_s, top)
     axes[-1, 0].set_xlabel("minutes since the campaign began")
-    figure.suptitle(
-        f"kvstore under faults: {report.options.nodes} nodes, seed {report.options.seed}, {len(report.spans)} faults",
-        fontsize=14, fontweight="bold",
-    )  # fmt: skip
+    figure.suptitle(f"kvstore under faults: {subject}, {len(report.spans)} faults", fontsize=14, fontweight="bold")
     lines = [
         Patch(color=_THROUGHPUT, label="acknowledged operations per second (100 ms windows)"),
         Patch(color=_P50, label="latency p50 (1 s windows)"),
@@ -85,7 +83,7 @@ def draw(report: ChaosReport, path: Path) -> None:
     figure.savefig(path)
 
 
-def _throughput(axis: Any, report: ChaosReport, begin: float, length_s: float, top: float) -> None:
+def _throughput(axis: Any, report: Statistics, begin: float, length_s: float, top: float) -> None:
     values = report.throughput.per_second[int(begin / WINDOW_S) : math.ceil((begin + length_s) / WINDOW_S)]
     moments = [begin + (at + 0.5) * WINDOW_S for at in range(len(values))]
     axis.fill_between(moments, values, step="mid", color=_THROUGHPUT, alpha=0.25, linewidth=0)
@@ -94,7 +92,7 @@ def _throughput(axis: Any, report: ChaosReport, begin: float, length_s: float, t
     axis.set_ylabel("ops/s")
 
 
-def _latency(axis: Any, report: ChaosReport, begin: float, length_s: float) -> None:
+def _latency(axis: Any, report: Statistics, begin: float, length_s: float) -> None:
     window = slice(int(begin / LATENCY_WINDOW_S), math.ceil((begin + length_s) / LATENCY_WINDOW_S))
     for series, colour in ((report.latency.p50_ms, _P50), (report.latency.p99_ms, _P99)):
         values = [math.nan if value is None else value for value in series[window]]

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from random import Random
 from typing import NamedTuple
 
+from tests.campaign import rounds
 from tests.chaos import faults
 from tests.chaos.faults import Fault
 
@@ -80,27 +81,18 @@ def plan(*faults: tuple[type[Fault], float]) -> list[Planned]:
 
 def schedule(seed: int, only: str = "") -> Iterator[Planned]:
     """Yield faults without end. `only`: only kinds whose names contain this. Raises ValueError if there are none."""
-    chance = Random(seed)
-    number = 0
-    while True:
-        entries = [entry for entry in ROUND for _ in range(entry.times) if only in entry.fault.kind]
-        if not entries:
-            raise ValueError(f"no kind of fault has {only!r} in its name")
-        chance.shuffle(entries)
-        for entry in entries:
-            number += 1
-            yield Planned(
-                number, entry.fault, chance.uniform(*entry.holds_s), chance.uniform(*CALM_S), chance.getrandbits(32)
-            )
+    times = {entry: entry.times for entry in ROUND if only in entry.fault.kind}
+    if not times:
+        raise ValueError(f"no kind of fault has {only!r} in its name")
+    return _planned(Random(seed), times, 0)
 
 
 def only_leader_kills(seed: int, after: int) -> Iterator[Planned]:
     """Yield leader kills, for a campaign that has had too few when its time is up."""
-    chance = Random(seed)
-    (entry,) = (entry for entry in ROUND if entry.fault is faults.KillLeader)
-    number = after
-    while True:
-        number += 1
-        yield Planned(
-            number, entry.fault, chance.uniform(*entry.holds_s), chance.uniform(*CALM_S), chance.getrandbits(32)
-        )
+    return _planned(Random(seed), {entry: 1 for entry in ROUND if entry.fault is faults.KillLeader}, after)
+
+
+def _planned(chance: Random, times: dict[Entry, int], after: int) -> Iterator[Planned]:
+    for number, entry in enumerate(rounds(chance, times), start=after + 1):
+        holds_s, calm_s = chance.uniform(*entry.holds_s), chance.uniform(*CALM_S)
+        yield Planned(number, entry.fault, holds_s, calm_s, chance.getrandbits(32))

@@ -12,9 +12,7 @@ auditor checks the store and the provider's books.
 | `kills.py` | the order of the kills |
 | `provider.py` | controls the provider's failures, and counts them |
 | `campaign.py` | runs everything, and decides what a violation is |
-| `report.py` | the output for people |
 
-The results are `build/chaos-shop/report.md` and `report.json`. After a violation or a missed target the exit code is 1,
-and the logs and directories of the processes stay in `build/chaos-shop/shop`. `tests/cluster/test_shop_under_kills.py`
+`tests/campaign.py` runs it, and writes `build/chaos-shop/report.md`. `tests/cluster/test_shop_under_kills.py`
 runs a short campaign. Faults of networks and disks are in `tests/chaos`.
 """

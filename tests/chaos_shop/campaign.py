@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Annotated, Any
 
 import aiohttp
 import msgspec
@@ -29,12 +29,12 @@ import kvstore
 from services.orders.job_handlers import PARK_REASONS
 from services.shared.store.ids import now_ms
 from services.shared.work.jobs import CLAIMS, JOBS, PARKED, decode_job, decode_parked
-from services.tools.shoppers.client import Broken, GaveUp, Refused
+from services.tools.shoppers.client import Refused
 from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
 from services.tools.shoppers.simulation import Options as ShoppersOptions
 from services.tools.shoppers.simulation import Simulation
-from tests.chaos.campaign import Promise, Violation
-from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, lane, victims
+from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
+from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
 from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.chaos_shop.shop import Shop
 from tests.cluster.harness import ROOT, until
@@ -52,9 +52,9 @@ _STORIES_MAX = 20
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    minutes: float = 10.0
-    seed: int = 1
-    shoppers: int = 200
+    minutes: Annotated[float, option("minutes with faults")] = 10.0
+    seed: Annotated[int, option("decides what shoppers do, and which processes are killed")] = 1
+    shoppers: Annotated[int, option("how many shop at the same time")] = 200
     accounts: int = 50
     hot_products: int = 20
     stock: int = 20
@@ -71,13 +71,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The number of orders that must be confirmed after the last fault."""
 
 
-class Watcher(Protocol):
-    def says(self, text: str) -> None: ...
-
-    def killed(self, at_s: float, what: str, names: list[str], back_s: float) -> None: ...
-
-
-class Figures(msgspec.Struct, kw_only=True):
+class Statistics(msgspec.Struct, kw_only=True):
     """The results of a campaign. Times are seconds since it began."""
 
     kills: dict[str, int] = {}
@@ -91,47 +85,33 @@ class Figures(msgspec.Struct, kw_only=True):
     lasted_s: float = 0.0
 
 
-class Campaign:
-    """A campaign. Create it, run it once, then read `figures`, `violations` and `targets`."""
+class ShopChaos(Campaign[Options]):
+    title = "The shop under faults"
 
-    def __init__(self, options: Options, path: Path, watcher: Watcher) -> None:
-        self.options = options
-        self.path = path
-        self.watcher = watcher
-        self.figures = Figures()
-        self.violations: list[Violation] = []
+    def __init__(self, options: Options, out: Path) -> None:
+        super().__init__(options, out)
+        self.figures = Statistics()
         self.simulation: Simulation | None = None
-        self.kills: Counter[str] = Counter()
-        self._began = time.monotonic()
-
-    def now(self) -> float:
-        return time.monotonic() - self._began
 
     @property
     def processes_killed(self) -> int:
-        return sum(self.kills.values())
+        return sum(self.figures.kills.values())
 
-    async def run(self) -> None:
-        """Run the campaign. Violations are not raised, but collected in `violations`."""
+    async def play(self) -> None:
         options = self.options
         opening = Shop.open(
             self.path, pay_within_minutes=options.pay_within_minutes, seed=options.seed, rates=RATES
         )  # fmt: skip
         async with opening as shop, aiohttp.ClientSession() as session:
             provider = ProviderControl(session, shop.url("psp"))
-            try:
+            with self.collecting("wrong answers from the services"):
                 async with Simulation.open(self._shoppers(shop), await staff_of(shop.cluster.endpoints)) as simulation:
                     self.simulation = simulation
-                    self._began = time.monotonic()
+                    self.began = time.monotonic()
                     await self._shopping(shop, simulation, provider)
                     await self._end(shop, simulation, provider)
-            except Violation as violation:
-                self.violations.append(violation)
-            except (Refused, GaveUp, Broken, ExceptionGroup) as error:
-                self.violations.append(Violation("wrong answers from the services", _story(error)))
             self.figures.lasted_s = self.now()
-            self.figures.kills = dict(self.kills)
-            self.violations += self._found(shop)
+            self._check_processes(shop)
 
     def _shoppers(self, shop: Shop) -> ShoppersOptions:
         options = self.options
@@ -155,21 +135,14 @@ class Campaign:
     async def _shopping(self, shop: Shop, simulation: Simulation, provider: ProviderControl) -> None:
         """Shop until the shop has closed and the last customer has gone. Raises Violation."""
         options = self.options
-        self.watcher.says(f"{options.shoppers} shoppers come; kills begin")
+        self.say(f"{options.shoppers} shoppers come; kills begin")
         lasts_s = 60 * options.minutes
         lanes = (
             lane(options.seed, SERVICE_ROUND, options.service_pause_s),
             lane(options.seed, STORE_ROUND, options.store_pause_s),
         )
-        shopping = asyncio.create_task(simulation.run())
-        watching = asyncio.create_task(provider.watch())
-        killing = [asyncio.create_task(self._kill(shop, provider, kills, lasts_s)) for kills in lanes]
-        try:
-            await asyncio.gather(shopping, *killing)
-        finally:
-            for task in (shopping, watching, *killing):
-                task.cancel()
-            await asyncio.gather(shopping, watching, *killing, return_exceptions=True)
+        killing = [self._kill(shop, provider, kills, lasts_s) for kills in lanes]
+        await together(simulation.run(), *killing, beside=[provider.watch()])
         await provider.look()
         self.figures.failures = provider.counts
         self.figures.faults_lasted_s = self.now()
@@ -183,54 +156,50 @@ class Campaign:
                 return
             if fallen := shop.fallen():
                 raise Violation("a process ended by itself", ", ".join(fallen))
-            try:
+            what, killed = kill.target.name, self.figures.kills
+            with checking(f"a killed process did not come back ({what})"):
                 leader = await shop.leader()
-                names = victims(kill.target, leader, list(shop.cluster.nodes), kill.chance)
+                followers = [name for name in shop.cluster.nodes if name != leader]
+                names = kill.target.victims(Scene(leader, followers, kill.chance))
                 if "psp" in names:
                     await provider.ends()
                 struck_at = self.now()
                 for name in names:
                     shop.kill(name)
-                self.kills[kill.target] += len(names)
+                killed[what] = killed.get(what, 0) + len(names)
                 await asyncio.sleep(kill.down_s)
                 for name in names:
                     await shop.start(name)
                 if "psp" in names:
                     await provider.begins_again(kill.chance.getrandbits(32))
-            except (AssertionError, TimeoutError) as error:
-                raise Violation("a killed process did not come back", f"{kill.target}: {error}") from error
-            self.watcher.killed(struck_at, kill.target, names, self.now() - struck_at)
+            self.say(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def _end(self, shop: Shop, simulation: Simulation, provider: ProviderControl) -> None:
         """Check everything after the last fault. Raises Violation, `GaveUp` and `Broken`."""
-        self.watcher.says("no more faults; waiting until all work is done")
+        self.say("no more faults; waiting until all work is done")
         healed_at = self.now()
         await self._heal(provider)
         async with shop.cluster.client() as store:
             await self._quiet(store, provider)
             self.figures.quiet_after_s = self.now() - healed_at
-            self.watcher.says(
-                f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders"
-            )
+            self.say(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
             self.figures.confirmed_after = await self._more_orders(simulation)
             await self._quiet(store, provider)
-            self.watcher.says("reading back everything that was acknowledged")
+            self.say("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
             self.figures.shoppers = report_of(simulation, self.now(), read_back)
             if twice := await provider.paid_twice():
-                self.violations.append(Violation("paid twice", f"orders {twice[:_STORIES_MAX]}"))
+                self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")
             self.figures.parked = await _parked(store)
         unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
         if unlisted:
-            self.violations.append(Violation("parked for a reason that is not listed", ", ".join(unlisted)))
-        self.watcher.says("the auditor")
+            self.found("parked for a reason that is not listed", ", ".join(unlisted))
+        self.say("the auditor")
         self.figures.audit = await self._audit(shop)
-        try:
+        with checking("replicas differ"):
             await shop.cluster.converged()
-        except AssertionError as error:
-            raise Violation("replicas differ", str(error)) from error
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:
@@ -267,9 +236,7 @@ class Campaign:
         )
         missing = confirmed.count(False)
         if missing:
-            self.violations.append(
-                Violation("orders are not confirmed", f"{missing} of {len(confirmed)}, placed after the last fault")
-            )
+            self.found("orders are not confirmed", f"{missing} of {len(confirmed)}, placed after the last fault")
         return confirmed.count(True)
 
     async def _one_more(self, simulation: Simulation, number: int) -> bool:
@@ -304,34 +271,39 @@ class Campaign:
             async with asyncio.timeout(AUDIT_WITHIN_S):
                 out, err = await process.communicate()
         except TimeoutError:
-            process.kill()
-            await process.wait()
             raise Violation("the auditor takes too long", f"within {AUDIT_WITHIN_S:g} s") from None
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
         if process.returncode not in (0, 1):
             raise Violation("the auditor could not do its work", err.decode()[-2000:])
         found = msgspec.json.decode(out)
         if process.returncode:
             stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
-            self.violations.append(Violation("the auditor finds", f"{found['counts']}\n" + "\n".join(stories)))
+            self.found("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
         return found
 
-    def _found(self, shop: Shop) -> list[Violation]:
-        """Return the violations that the shoppers' errors and the processes show, however the campaign ended."""
-        found = []
+    def _check_processes(self, shop: Shop) -> None:
+        """Record the violations that the shoppers' errors and the processes show, however the campaign ended."""
         tally = self.simulation.tally if self.simulation is not None else None
         if tally is not None and tally.error_count:
             text = f"{tally.error_count}, the first:\n" + "\n".join(tally.stories[:_STORIES_MAX])
-            found.append(Violation("shoppers met errors", text))
+            self.found("shoppers met errors", text)
         if fallen := shop.fallen():
-            found.append(Violation("a process ended by itself", ", ".join(fallen)))
+            self.found("a process ended by itself", ", ".join(fallen))
         if outcries := shop.outcries():
             text = f"{len(outcries)}, the first:\n" + "\n".join(outcries[:_STORIES_MAX])
-            found.append(Violation("exceptions in the services' logs", text))
-        return found
+            self.found("exceptions in the services' logs", text)
 
-    # --- targets ------------------------------------------------------------------------------------------------------
+    # --- the output ---------------------------------------------------------------------------------------------------
 
-    def targets(self) -> list[Promise]:
+    def status(self) -> str:
+        simulation = self.simulation
+        orders, errors = (len(simulation.ledger.orders), simulation.tally.error_count) if simulation else (0, 0)
+        return f"of {clock(60 * self.options.minutes)}  {orders} orders  {self.processes_killed} kills  {errors} errors"
+
+    def promises(self) -> list[Promise]:
         minutes, figures = self.options.minutes, self.figures
         orders = figures.shoppers.orders_placed if figures.shoppers is not None else 0
         rarest = min(figures.failures, key=lambda kind: figures.failures[kind], default="")
@@ -339,6 +311,15 @@ class Campaign:
         orders_min, kills_min = int(ORDERS_PER_MINUTE * minutes), int(KILLS_PER_MINUTE * minutes)
         failures_min = int(FAILURES_PER_MINUTE * minutes)
         after_min = self.options.orders_after
+        broken = {violation.rule for violation in self.violations}
+        parked = ", ".join(f"{count} × {code}" for code, count in figures.parked.items()) or "none"
+        visits, is_whole, checked, is_clean = "not read back", False, "not asked", False
+        if (shoppers := figures.shoppers) is not None:
+            visits = f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"
+            is_whole = not shoppers.errors
+        if (audit := figures.audit) is not None:
+            checked = f"{audit['checks']} checks of " + ", ".join(f"{n} {what}" for what, n in audit["checked"].items())
+            is_clean = bool(audit["is_clean"])
         return [
             Promise(f"at least {orders_min} orders", str(orders), orders >= orders_min),
             Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
@@ -352,7 +333,29 @@ class Campaign:
                 str(figures.confirmed_after),
                 figures.confirmed_after >= after_min,
             ),
+            Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_whole),
+            Promise("parked jobs have a listed reason", parked, "parked for a reason that is not listed" not in broken),
+            Promise("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
+            Promise("the auditor finds nothing", checked, is_clean),
+            Promise("no order is paid twice", "by the provider's books", "paid twice" not in broken),
         ]
+
+    def statistics(self) -> Statistics:
+        return self.figures
+
+    def details(self) -> list[str]:
+        figures = self.figures
+        lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(figures.kills.items()))
+        lines += table("Failures of the provider", "failure | at least this often", figures.failures.items())
+        if (shoppers := figures.shoppers) is not None:
+            lines += table("Visits", "outcome | times", shoppers.outcomes.items())
+            lines += table("Answers without success", "code | times", shoppers.problems.items())
+            rows = [
+                (f"`{one.endpoint}`", one.requests, f"{one.p50_ms:.1f}", f"{one.p99_ms:.0f}", f"{one.longest_ms:.0f}")
+                for one in shoppers.endpoints
+            ]
+            lines += table("Latencies, faults included", "endpoint | requests | p50 ms | p99 ms | longest ms", rows)
+        return lines + super().details()
 
 
 async def under_way(store: kvstore.Client) -> list[str]:
@@ -373,10 +376,3 @@ async def _parked(store: kvstore.Client) -> dict[str, int]:
     async for record in store.scan(prefix=PARKED):
         counts[decode_parked(record.value).code] += 1
     return dict(counts)
-
-
-def _story(error: BaseException) -> str:
-    """Return the causes in an exception group, one by one, because the group's own text hides them."""
-    if isinstance(error, BaseExceptionGroup):
-        return "; ".join(_story(one) for one in error.exceptions[:_STORIES_MAX])
-    return f"{type(error).__name__}: {error}"

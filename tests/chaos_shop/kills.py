@@ -2,37 +2,52 @@
 
 There are two independent lanes, one for store nodes and one for services. So a service may start just when the cluster
 has no leader. In each lane, the next kill comes after a pause when the last one is over.
+
+To add a kind of kill, put a `Target` into a round.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from enum import StrEnum
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import NamedTuple
 
+from tests.campaign import rounds
 
-class Target(StrEnum):
-    LEADER = "the leader"
-    FOLLOWER = "a follower"
-    MAJORITY = "two nodes"
-    ORDERS = "an order service"
-    ALL_ORDERS = "both order services"
-    USERS = "the user service"
-    WORKER = "a worker"
-    ALL_WORKERS = "both workers"
-    PROVIDER = "the provider"
+
+class Scene(NamedTuple):
+    """The store's nodes at the moment of a kill, and the kill's own chance."""
+
+    leader: str
+    followers: list[str]
+    chance: Random
+
+
+class Target(NamedTuple):
+    """`victims` returns the names of the processes to kill, as `Shop` uses them. `down_s` has the shortest and the
+    longest time until they start again."""
+
+    name: str
+    victims: Callable[[Scene], list[str]]
+    # A worker's claims end 10 s after its death. If it comes back sooner, it meets its own claims. If it comes back
+    # later, another worker has taken them over.
+    down_s: tuple[float, float] = (0.0, 4.0)
 
 
 # How often each target comes in a round.
-STORE_ROUND = {Target.LEADER: 4, Target.FOLLOWER: 2, Target.MAJORITY: 1}
+STORE_ROUND = {
+    Target("the leader", lambda now: [now.leader]): 4,
+    Target("a follower", lambda now: [now.chance.choice(now.followers)]): 2,
+    Target("two nodes", lambda now: [now.leader, now.chance.choice(now.followers)]): 1,
+}
 SERVICE_ROUND = {
-    Target.ORDERS: 4, Target.ALL_ORDERS: 1, Target.USERS: 2, Target.WORKER: 4, Target.ALL_WORKERS: 1,
-    Target.PROVIDER: 3,
-}  # fmt: skip
-# A worker's claims end 10 s after its death. If it comes back sooner, it meets its own claims. If it comes back later,
-# another worker has taken them over.
-DOWN_S = (0.0, 4.0)
+    Target("an order service", lambda now: [now.chance.choice(("orders 1", "orders 2"))]): 4,
+    Target("both order services", lambda _: ["orders 1", "orders 2"]): 1,
+    Target("the user service", lambda _: ["users"]): 2,
+    Target("a worker", lambda now: [now.chance.choice(("worker 1", "worker 2"))]): 4,
+    Target("both workers", lambda _: ["worker 1", "worker 2"]): 1,
+    Target("the provider", lambda _: ["psp"]): 3,
+}
 
 
 class Kill(NamedTuple):
@@ -44,36 +59,9 @@ class Kill(NamedTuple):
     chance: Random
 
 
-def lane(seed: int, rounds: dict[Target, int], pause_s: float) -> Iterator[Kill]:
+def lane(seed: int, times: dict[Target, int], pause_s: float) -> Iterator[Kill]:
     """Yield kills without end. The pauses between them are about `pause_s`."""
-    chance = Random(f"{seed} {' '.join(rounds)}")
-    while True:
-        targets = [target for target, times in rounds.items() for _ in range(times)]
-        chance.shuffle(targets)
-        for target in targets:
-            down_s, calm_s = chance.uniform(*DOWN_S), chance.uniform(0.5, 1.5) * pause_s
-            yield Kill(target, calm_s, down_s, Random(chance.getrandbits(32)))
-
-
-def victims(target: Target, leader: str, nodes: list[str], chance: Random) -> list[str]:
-    """Return the names of the processes to kill, as `Shop` uses them."""
-    followers = [name for name in nodes if name != leader]
-    match target:
-        case Target.LEADER:
-            return [leader]
-        case Target.FOLLOWER:
-            return [chance.choice(followers)]
-        case Target.MAJORITY:
-            return [leader, chance.choice(followers)]
-        case Target.ORDERS:
-            return [chance.choice(("orders 1", "orders 2"))]
-        case Target.ALL_ORDERS:
-            return ["orders 1", "orders 2"]
-        case Target.USERS:
-            return ["users"]
-        case Target.WORKER:
-            return [chance.choice(("worker 1", "worker 2"))]
-        case Target.ALL_WORKERS:
-            return ["worker 1", "worker 2"]
-        case Target.PROVIDER:
-            return ["psp"]
+    chance = Random(f"{seed} {' '.join(target.name for target in times)}")
+    for target in rounds(chance, times):
+        down_s, calm_s = chance.uniform(*target.down_s), chance.uniform(0.5, 1.5) * pause_s
+        yield Kill(target, calm_s, down_s, Random(chance.getrandbits(32)))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import kvstore
 from kvstore.protocol import codec
-from tests.chaos.campaign import Campaign, Options
+from tests.chaos.campaign import Chaos, Options
 from tests.chaos.cluster import ProxiedCluster
 from tests.chaos.faults import FollowerOneWay, HalfOpen, LeaderHearsNothing, LeaderUnheard
 from tests.chaos.proxy import HOLD
@@ -83,7 +83,7 @@ async def test_a_node_that_returns_from_a_partition_does_not_disturb_the_leader(
 
 async def test_one_way_cuts_and_half_open_connections_lose_nothing(tmp_path: Path) -> None:
     faults = plan((LeaderUnheard, 1.5), (LeaderHearsNothing, 2.5), (FollowerOneWay, 1.5), (HalfOpen, 2.5))
-    campaign = Campaign(Options(), tmp_path, plan=faults)
+    campaign = Chaos(Options(), tmp_path, plan=faults)
     await campaign.run()
     assert not campaign.violations
     assert len(campaign.spans) == len(faults)

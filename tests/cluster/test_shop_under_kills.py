@@ -10,16 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos_shop.campaign import Campaign, Options
-from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Target, lane, victims
-
-
-class Nobody:
-    """Ignores everything."""
-
-    def says(self, text: str) -> None: ...
-
-    def killed(self, at_s: float, what: str, names: list[str], back_s: float) -> None: ...
+from tests.chaos_shop.campaign import Options, ShopChaos
+from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Scene, Target, lane
 
 
 async def test_the_shop_is_in_order_after_kills_and_failures(tmp_path: Path) -> None:
@@ -27,7 +19,7 @@ async def test_the_shop_is_in_order_after_kills_and_failures(tmp_path: Path) -> 
         minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, patience_s=3.0, service_pause_s=1.5,
         store_pause_s=2.0, pay_within_minutes=0.1, orders_after=6, seed=3,
     )  # fmt: skip
-    campaign = Campaign(options, tmp_path, Nobody())
+    campaign = ShopChaos(options, tmp_path)
     await campaign.run()
     assert not campaign.violations
     figures = campaign.figures
@@ -47,14 +39,13 @@ def test_the_seed_decides_the_kills_and_a_round_has_every_target() -> None:
     assert [kill[:3] for kill in one] == [kill[:3] for kill in same]
     assert [kill[:3] for kill in one] != [kill[:3] for kill in other]
     assert {kill.target for kill in one} == set(SERVICE_ROUND)
-    assert {*SERVICE_ROUND, *STORE_ROUND} == set(Target)
 
 
-@pytest.mark.parametrize("target", list(Target))
+@pytest.mark.parametrize("target", [*STORE_ROUND, *SERVICE_ROUND], ids=lambda target: target.name)
 def test_every_target_stands_for_processes(target: Target) -> None:
     kill = next(lane(1, {target: 1}, 1.0))
-    names = victims(target, "n2", ["n1", "n2", "n3"], kill.chance)
+    names = target.victims(Scene("n2", ["n1", "n3"], kill.chance))
     known = {"n1", "n2", "n3", "users", "orders 1", "orders 2", "worker 1", "worker 2", "psp"}
     assert names
     assert set(names) <= known
-    assert ("n2" in names) is (target in (Target.LEADER, Target.MAJORITY))
+    assert ("n2" in names) is (target.name in ("the leader", "two nodes"))

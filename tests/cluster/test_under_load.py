@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos import faults
-from tests.chaos.campaign import Campaign, Options
+from tests.chaos.campaign import Chaos, Options
 from tests.chaos.faults import Fault
 from tests.chaos.schedule import plan
 
@@ -30,7 +30,7 @@ from tests.chaos.schedule import plan
 async def test_processes_and_members_change_under_load_and_nothing_is_lost(
     slice_: tuple[tuple[type[Fault], float], ...], tmp_path: Path
 ) -> None:
-    campaign = Campaign(Options(), tmp_path, plan=plan(*slice_))
+    campaign = Chaos(Options(), tmp_path, plan=plan(*slice_))
     await campaign.run()
     assert not campaign.violations
     assert [span.kind for span in campaign.spans] == [fault.kind for fault, _ in slice_]

@@ -8,10 +8,10 @@ from time import monotonic
 from typing import Final
 
 import msgspec
-from rich.console import Console
 
 from kvstore.protocol.backup import read_backup
 from services.tools.seed.people import user
+from tests.campaign import Campaign
 from tests.chaos_shop.campaign import under_way
 from tests.cluster.harness import until
 from tests.drill.buyers import BUYERS, SKU, Buyers, Customer, waited
@@ -29,32 +29,30 @@ ON_THE_WIRE: Final = "everybody may read this"
 _SEEDED: Final = 20
 
 
-class Drill:
-    """`await Drill(path, console).run()`. Then `faults` has all that was wrong."""
+class Options(msgspec.Struct, frozen=True):
+    """The drill is always the same."""
 
-    def __init__(self, path: Path, console: Console) -> None:
-        self.path = path
-        self.console = console
-        self.faults: list[str] = []
+
+class Drill(Campaign[Options]):
+    title = "A team runs the shop, and customers buy meanwhile"
+
+    def __init__(self, options: Options, out: Path) -> None:
+        super().__init__(options, out)
         self._traces = Traces()
 
-    async def run(self) -> None:
-        """Run the drill. Raises AssertionError if it cannot go on."""
-        began_s = monotonic()
+    async def play(self) -> None:
         wires: Wires | None = None
         try:
             wires = Wires(self.path / "wires.pcap")
         except PermissionError:
-            self.console.print(
-                "only root can see what is on the wires of this system, so the drill does not look there"
-            )
+            self.say("only root can see what is on the wires of this system, so the drill does not look there")
         async with (
             Shop.open(self.path, self._traces) as shop,
             Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._traces) as buyers,
         ):
             await self._seed(shop)
             await buyers.begin(STAFF, shop.secrets["STAFF_PASSWORD"])
-            self.console.print(f"the shop is open after {monotonic() - began_s:.0f} s, and {BUYERS} buyers have come")
+            self.say(f"the shop is open, and {BUYERS} buyers have come")
             leaver = buyers.customer(BUYERS)
             await leaver.arrive()
             await leaver.pay((await leaver.order())["id"])
@@ -83,6 +81,7 @@ class Drill:
     # --- events -------------------------------------------------------------------------------------------------------
 
     async def _events(self, shop: Shop, buyers: Buyers) -> None:
+        """Cause one event after the other, and check how long buyers had to wait. A new event needs only a row."""
         events: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
             ("all certificates are renewed", lambda: self._renew(shop)),
             ("an access key gets a new secret", shop.rotate_key),
@@ -95,12 +94,12 @@ class Drill:
             ended_s = monotonic()
             await buyers.more(BUYERS)
             longest = waited(buyers.orders, began_s, ended_s)
-            self.console.print(
+            self.say(
                 f"{what}: {ended_s - began_s:.1f} s. Longest time without an order {longest.all_s:.1f} s, and for one "
                 f"buyer {longest.one_s:.1f} s"
             )
             if max(longest) > FAILOVER_S:
-                self.faults.append(f"{what}: buyers had to wait for longer than {FAILOVER_S:g} s")
+                self.found(f"buyers had to wait for longer than {FAILOVER_S:g} s", what)
 
     @staticmethod
     async def _renew(shop: Shop) -> None:
@@ -112,34 +111,35 @@ class Drill:
     async def _check_orders(self, shop: Shop, buyers: Buyers) -> None:
         """Check that no order is lost, and that the auditor finds nothing."""
         orders = await buyers.end()
-        self.faults += buyers.tally.stories
-        self.console.print(f"{orders} orders read again: {buyers.tally.error_count} are lost, twice there or different")
+        for story in buyers.tally.stories:
+            self.found("buyers met an error", story)
+        self.say(f"{orders} orders read again: {buyers.tally.error_count} are lost, twice there or different")
 
         async def is_quiet() -> bool:
             return not await under_way(shop.store)
 
         await until(is_quiet, PATIENCE_S, "all payments are done")
         report = await shop.audit()
-        self.console.print(f"the auditor's {report['checks']} checks have found nothing")
+        self.say(f"the auditor's {report['checks']} checks have found nothing")
 
     async def _check_erasure(self, shop: Shop, buyers: Buyers, backup: Path, erased: Customer) -> None:
         """Check that an old backup gives back everybody but the customer who has left."""
         users_url = await shop.restore(backup, erased.account.user_id)
         for customer, is_there in ((buyers.all[0], True), (erased, False)):
             if await buyers.can_sign_in(users_url, customer) != is_there:
-                self.faults.append(f"after a restore, the account of {customer.name} is {'not ' * is_there}there")
-        self.console.print("a restored backup has the accounts, but not the one that was erased since")
+                self.found("after a restore", f"the account of {customer.name} is {'not ' * is_there}there")
+        self.say("a restored backup has the accounts, but not the one that was erased since")
 
     def _check_wires(self, wires: Wires) -> None:
         """Check that each connection between machines uses TLS, and that nothing personal and no secret can be read."""
         if dropped := wires.close():
-            self.faults.append(f"{dropped} frames were not recorded, so the search on the wires is not complete")
+            self.found("the search on the wires is not complete", f"{dropped} frames were not recorded")
         streams = self.path / "wires"
         streams.mkdir()
         for name, stream in streams_of(frames_of(self.path / "wires.pcap")).items():
             (streams / name).write_bytes(stream)
             if name.startswith("tcp") and stream and not is_tls(stream):
-                self.faults.append(f"a connection without TLS: {name}")
+                self.found("a connection without TLS", name)
         self._search("on the wires", [streams], ON_THE_WIRE)
 
     def _check_files(self, backup: Path) -> None:
@@ -157,9 +157,10 @@ class Drill:
 
     def _search(self, place: str, paths: list[Path], known: str) -> None:
         found = self._traces.search(paths, known)
-        self.faults += [f"{place}: a readable {trace.what} in {trace.file}" for trace in found]
+        for trace in found:
+            self.found(place, f"a readable {trace.what} in {trace.file}")
         result = f"{len(found)} TRACES of persons and secrets" if found else "nothing personal and no secret"
-        self.console.print(f"{place}: {result} in {_megabytes(paths):.1f} MB")
+        self.say(f"{place}: {result} in {_megabytes(paths):.1f} MB")
 
 
 def _megabytes(paths: list[Path]) -> float:

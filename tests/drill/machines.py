@@ -50,7 +50,7 @@ def is_apart() -> bool:
 def run_apart(arguments: list[str]) -> int:
     """Run `python -m tests.drill` apart from everything else, and return its exit code.
 
-    Raises KeyboardInterrupt after Ctrl-C or SIGTERM. All programs of the drill are gone then.
+    That is 130 after Ctrl-C or SIGTERM. All programs of the drill are gone then.
     """
     unshare = [*_UNSHARE, *(["--map-root-user"] if os.geteuid() else [])]
     if not _works([*unshare, "sh", "-c", _TRY]):
@@ -66,7 +66,8 @@ def run_apart(arguments: list[str]) -> int:
     except KeyboardInterrupt:
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        raise
+        print("interrupted: no report")
+        return 130
 
 
 def _has_namespaces() -> bool:

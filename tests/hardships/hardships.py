@@ -13,12 +13,14 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack
-from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
+from typing import Annotated
 
+import msgspec
+
+from tests.campaign import Campaign, checking, option
+from tests.chaos.meter import longest_gap
 from tests.cluster.harness import ROOT, ClusterProcesses, run_command, until
 from tests.hardships.names import write_names
 from tests.hardships.program import ORDERS, STOCK
@@ -29,16 +31,35 @@ STOCKED = 1_000_000_000
 ORDERS_AFTER = 20
 
 
-@dataclass(frozen=True)
-class Healed:
-    """A hardship that is over. Times are in seconds."""
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    hold: Annotated[float, option("how many seconds the connections stay, and the disk is full")] = 60.0
+    connections: Annotated[int, option("the number of idle connections to each node")] = 1000
 
-    hardship: str
-    lasted_s: float
-    without_orders_s: float
-    """The longest time between two acknowledged orders."""
-    healed_s: float
-    """The time from the end of the hardship to the next acknowledged order."""
+
+class Hardships(Campaign[Options]):
+    title = "Four hardships of an ordinary machine"
+
+    async def play(self) -> None:
+        hold_s, count = self.options.hold, self.options.connections
+        async with Shop(self.path) as shop:
+            for what, trouble in (
+                (f"ulimit -n 256, and {count:,} idle connections", lambda: shop.idle_connections(count, hold_s)),
+                (f"a disk that is full for {hold_s:g} s", lambda: shop.full_disk(hold_s)),
+                ("all nodes come back at other addresses", shop.new_addresses),
+                ("all nodes are lost, and restored from a backup", shop.restore),
+            ):
+                with checking(f"not healed: {what}"):
+                    struck = time.monotonic()
+                    await trouble()
+                    ended = time.monotonic()
+                    await shop.program.takes_more(ORDERS_AFTER)
+                times = [at for _, at in shop.program.orders()]
+                self.say(
+                    f"{what}: healed {min(at for at in times if at > ended) - ended:.2f} s after the trouble ended "
+                    f"(longest time without an order: {longest_gap(times, struck, times[-1]):.1f} s)"
+                )
+            with checking("the books are right"):
+                self.say(f"{await shop.audit():,} orders in the store, each once; no acknowledged one is missing")
 
 
 class Program:
@@ -103,18 +124,6 @@ class Shop:
     def _say_where(self) -> None:
         nodes = self.cluster.nodes.values()
         write_names(self._names, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
-
-    async def healed(self, hardship: str, trouble: Callable[[], Awaitable[None]]) -> Healed:
-        """Cause a hardship, and wait until the program has recovered."""
-        struck = time.monotonic()
-        await trouble()
-        ended = time.monotonic()
-        await self.program.takes_more(ORDERS_AFTER)
-        times = [at for _, at in self.program.orders()]
-        before = max(at for at in times if at <= struck)
-        times = [at for at in times if at >= before]
-        longest = max(later - earlier for earlier, later in pairwise(times))
-        return Healed(hardship, ended - struck, longest, min(at for at in times if at > ended) - ended)
 
     # --- the hardships ------------------------------------------------------------------------------------------------
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rich.console import Console
-
-from tests.hardships.__main__ import run
+from tests.hardships.hardships import Hardships, Options
 
 
 async def test_a_program_goes_on_by_itself(tmp_path: Path) -> None:
-    found = await run(tmp_path, Console(), connections=300, hold_s=1.0)
-    assert len(found) == 4
+    campaign = Hardships(Options(connections=300, hold=1.0), tmp_path)
+    await campaign.run()
+    assert not campaign.violations
+    assert campaign.markdown().count(": healed ") == 4

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.campaign import Campaign, Options, promises
+from tests.chaos.campaign import Chaos, Options, promises
 from tests.chaos.faults import Fault, KillLeader, ResetClients
 from tests.chaos.meter import Span
 from tests.chaos.schedule import ROUND, plan, schedule
@@ -64,7 +64,7 @@ def test_every_fault_has_a_place_in_the_round_and_a_name_of_its_own() -> None:
 
 async def test_executing_a_repeated_request_again_is_a_violation(tmp_path: Path) -> None:
     options = Options(main="tests.chaos.forgetful_main")
-    campaign = Campaign(options, tmp_path, plan=plan((ResetClients, 3.0)))
+    campaign = Chaos(options, tmp_path, plan=plan((ResetClients, 3.0)))
     await campaign.run()
     (violation,) = campaign.violations
     assert violation.rule.startswith(("history: ", "the last histories", "a client met")), violation
@@ -85,7 +85,7 @@ class _Murder(KillLeader):
 
 
 async def test_a_process_that_ends_by_itself_is_a_violation(tmp_path: Path) -> None:
-    campaign = Campaign(Options(), tmp_path, plan=plan((_Murder, 5.0)))
+    campaign = Chaos(Options(), tmp_path, plan=plan((_Murder, 5.0)))
     await campaign.run()
     (violation,) = campaign.violations
     assert violation.rule == "no node ends by itself"

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.chaos.campaign import Options, promises
+from tests.chaos.campaign import Chaos, Options
 from tests.chaos.meter import Kind, Span, by_kind, latency, longest_gap, slowest, throughput
-from tests.chaos.plot import draw, sort_of
-from tests.chaos.report import ChaosReport, clock, markdown, write_report
+from tests.chaos.plot import sort_of
+from tests.chaos.report import Statistics
 from tests.chaos.schedule import ROUND
 
 # An acknowledgement every tenth of a second, except for an outage from 10 to 12.
@@ -63,38 +63,18 @@ def test_throughput_and_latency_by_window() -> None:
     assert found.p99_ms == [3.0, 500.0, None]
 
 
-def report(lasted_s: float = 500.0) -> ChaosReport:
-    found = [*spans("kill the leader", 0.2, 0.4, 0.3), *spans("isolate the leader", 1.0)]
-    acknowledged_at = [at / 10 for at in range(int(10 * lasted_s))]
-    return ChaosReport(
-        command="python -m tests.chaos --minutes 2 --seed 7",
-        options=Options(minutes=2, seed=7),
-        started="2026-01-01 00:00 UTC",
-        machine="2 cores",
-        lasted_s=lasted_s,
-        kinds=by_kind(found),
-        promises=promises(found, Options(minutes=2)),
-        violations=[],
-        judged={"ledger": 1, "bank": 4},
-        digest="0123456789abcdef0123",
-        acknowledged=len(acknowledged_at),
-        unknown=1,
-        unavailable=2,
-        refused=3,
-        per_second=10.0,
-        p50_ms=1.5,
-        p99_ms=30.0,
-        longest_calm_s=0.04,
-        longest_lag_s=0.01,
-        spans=found,
-        throughput=throughput(acknowledged_at, lasted_s),
-        latency=latency(acknowledged_at, [0.002] * len(acknowledged_at), lasted_s),
-    )
+def finished(out: Path, lasted_s: float = 500.0) -> Chaos:
+    chaos = Chaos.parse(Options, ["--minutes", "2", "--seed", "7", "--out", str(out)])
+    chaos.spans = [*spans("kill the leader", 0.2, 0.4, 0.3), *spans("isolate the leader", 1.0)]
+    chaos.judged, chaos.digest, chaos.lasted_s = {"ledger": 1, "bank": 4}, "0123456789abcdef0123", lasted_s
+    for at in range(int(10 * lasted_s)):
+        chaos.meter.operation(at / 10, at / 10 + 0.002)
+    return chaos
 
 
-def test_the_report_has_promises_measurements_and_the_command() -> None:
-    text = markdown(report())
-    assert "No violation." in text
+def test_the_report_has_promises_measurements_and_the_command(tmp_path: Path) -> None:
+    text = finished(tmp_path).markdown()
+    assert "All is well." in text
     assert "python -m tests.chaos --minutes 2 --seed 7" in text
     assert "| kill the leader | 3 | 0.30 | 0.40 | 0.40 | 0.80 |" in text
     assert "| at least 3 leader kills | 3 | yes |" in text
@@ -102,24 +82,23 @@ def test_the_report_has_promises_measurements_and_the_command() -> None:
     assert "| 2 | 0:20 | kill the leader | n1 | 2.0 s | after 2.0 s | 0.40 s |" in text
 
 
-def test_a_report_begins_with_the_violations() -> None:
-    failed = msgspec.structs.replace(report(), violations=["replicas are equal: they are not"], digest="")
-    text = markdown(failed)
-    assert "**1 violations.**" in text
+def test_a_report_begins_with_the_violations(tmp_path: Path) -> None:
+    failed = finished(tmp_path)
+    failed.found("replicas are equal", "they are not")
+    failed.digest = ""
+    text = failed.markdown()
+    assert "FAILED: 1 violations" in text
     assert text.index("replicas are equal: they are not") < text.index("## Promises")
     assert "| replicas equal at the end | not compared | **no** |" in text
 
 
-def test_a_written_report_can_be_read_again(tmp_path: Path) -> None:
-    written = report()
-    write_report(written, tmp_path)
-    assert msgspec.json.decode((tmp_path / "report.json").read_bytes(), type=ChaosReport) == written
-    assert (tmp_path / "report.md").read_text() == markdown(written)
-
-
 @pytest.mark.parametrize("lasted_s", [3.0, 500.0])
-def test_the_plot_is_a_picture_with_every_fault_in_it(lasted_s: float, tmp_path: Path) -> None:
-    draw(report(lasted_s), tmp_path / "chaos.svg")
+def test_a_written_report_can_be_read_again_and_has_a_picture(lasted_s: float, tmp_path: Path) -> None:
+    chaos = finished(tmp_path, lasted_s)
+    chaos.write_report()
+    written = msgspec.json.decode((tmp_path / "report.json").read_bytes())
+    assert msgspec.convert(written["statistics"], Statistics) == chaos.statistics()
+    assert (tmp_path / "report.md").read_text() == chaos.markdown()
     picture = (tmp_path / "chaos.svg").read_text()
     ElementTree.fromstring(picture)
     assert "kvstore under faults" in picture
@@ -128,7 +107,3 @@ def test_the_plot_is_a_picture_with_every_fault_in_it(lasted_s: float, tmp_path:
 def test_every_kind_of_fault_has_a_colour() -> None:
     sorts = {sort_of(entry.fault.kind) for entry in ROUND}
     assert sorts == {"leader killed", "killed or paused", "network", "disk", "members, restarts, hand-over"}
-
-
-def test_clock() -> None:
-    assert [clock(0), clock(61.9), clock(1200)] == ["0:00", "1:01", "20:00"]

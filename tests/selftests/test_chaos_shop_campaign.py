@@ -14,10 +14,8 @@ from services.shared.store.ids import now_ms
 from services.shared.work import jobs
 from services.tools.sandbox_psp.failures import Failure
 from services.tools.shoppers.command import ShoppersReport
-from tests.chaos.campaign import Violation
-from tests.chaos_shop.campaign import Campaign, Figures, Options, under_way
+from tests.chaos_shop.campaign import Options, ShopChaos, Statistics, under_way
 from tests.chaos_shop.provider import RATES, ProviderControl
-from tests.chaos_shop.report import Terminal, markdown, report_of, summary
 from tests.services.helpers.psp import Psp
 from tests.stores import embedded_store
 
@@ -30,23 +28,22 @@ def shoppers(**changes: Any) -> ShoppersReport:
     return ShoppersReport(**{**fields, **changes})
 
 
-def finished(**changes: Any) -> Campaign:
+def finished(**changes: Any) -> ShopChaos:
     """Return a good campaign, with these changes of its figures."""
-    campaign = Campaign(Options(), Path(), Terminal(None))  # type: ignore[arg-type]  # it says nothing
+    campaign = ShopChaos(Options(), Path())
     fields: dict[str, Any] = {
         "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
         "shoppers": shoppers(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
     }  # fmt: skip
-    campaign.figures = Figures(**{**fields, **changes})
-    campaign.kills.update(campaign.figures.kills)
+    campaign.figures = Statistics(**{**fields, **changes})
     return campaign
 
 
 def test_a_good_campaign() -> None:
-    report = report_of(finished(), "command", "now")
-    assert report.is_good
-    assert all(is_good for _, _, is_good in summary(report))
-    assert "as it must be" in markdown(report)
+    campaign = finished()
+    assert campaign.is_good
+    assert all(promise.kept for promise in campaign.promises())
+    assert "All is well" in campaign.markdown()
 
 
 @pytest.mark.parametrize(
@@ -60,26 +57,25 @@ def test_a_good_campaign() -> None:
     ],
 )
 def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str) -> None:
-    report = report_of(finished(**changes), "command", "now")
-    assert not report.is_good
-    (text,) = [target.text for target in report.targets if not target.kept]
+    campaign = finished(**changes)
+    assert not campaign.is_good
+    (text,) = [target.text for target in campaign.promises() if not target.kept]
     assert missed in text
-    assert "**no**" in markdown(report)
+    assert "**no**" in campaign.markdown()
 
 
 @pytest.mark.parametrize("rule", ["parked for a reason that is not listed", "jobs are still due", "paid twice"])
 def test_a_violation_is_in_the_summary(rule: str) -> None:
     campaign = finished()
-    campaign.violations.append(Violation(rule, "so it is"))
-    report = report_of(campaign, "command", "now")
-    assert not report.is_good
-    assert [is_good for _, _, is_good in summary(report)].count(False) == 1
+    campaign.found(rule, "so it is")
+    assert not campaign.is_good
+    assert [promise.kept for promise in campaign.promises()].count(False) == 1
 
 
 def test_a_check_that_was_not_made_does_not_count_as_kept() -> None:
-    report = report_of(finished(shoppers=None, audit=None), "command", "now")
-    assert not report.is_good
-    assert {"not read back", "not asked"} <= {measured for _, measured, _ in summary(report)}
+    campaign = finished(shoppers=None, audit=None)
+    assert not campaign.is_good
+    assert {"not read back", "not asked"} <= {promise.measured for promise in campaign.promises()}
 
 
 def test_every_failure_of_the_provider_has_a_chance() -> None:

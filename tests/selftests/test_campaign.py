@@ -1,0 +1,80 @@
+"""The runner that the campaigns share: its verdict, its files, and its end after a signal."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+import pytest
+
+from tests.campaign import Campaign, Promise, clock, option, together
+
+
+class Options(msgspec.Struct, frozen=True):
+    end: Annotated[Literal["well", "found", "missed", "crash", "signal"], option("how it ends")] = "well"
+
+
+class Invented(Campaign[Options]):
+    title = "An invented campaign"
+
+    async def play(self) -> None:
+        if self.options.end == "found":
+            self.found("a rule", "it is broken")
+        await together(self._work(), beside=[self._watch()])
+
+    async def _work(self) -> None:
+        try:
+            if self.options.end in ("crash", "signal"):
+                await asyncio.Event().wait()
+        finally:
+            self.say("cleaned up")
+
+    async def _watch(self) -> None:
+        if self.options.end == "crash":
+            raise KeyError("a bug")
+        if self.options.end == "signal":
+            signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+
+    def promises(self) -> list[Promise]:
+        return [Promise("enough", "3", self.options.end != "missed")]
+
+
+@pytest.mark.parametrize(
+    ("end", "code", "text"),
+    [
+        ("well", 0, "All is well."),
+        ("found", 1, "VIOLATION a rule: it is broken"),
+        ("missed", 1, "NOT KEPT: enough: 3"),
+        ("crash", 1, "KeyError: 'a bug'"),
+        ("signal", 130, "interrupted"),
+    ],
+)
+def test_each_end_cleans_up_and_has_its_exit_code(end: str, code: int, text: str, tmp_path: Path) -> None:
+    (tmp_path / "report.md").write_text("an old report")
+    command = [sys.executable, "-m", __name__, "--end", end, "--out", str(tmp_path)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (code, "")
+    assert text in done.stdout
+    assert "cleaned up" in done.stdout
+    left = {0: {"report.md", "report.json"}, 1: {"report.md", "report.json", "files"}, 130: {"files"}}
+    assert {path.name for path in tmp_path.iterdir()} == left[code]
+
+
+def test_a_wrong_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        Invented.parse(Options, ["--end", "never"])
+    assert "'never'" in capsys.readouterr().err
+
+
+def test_clock() -> None:
+    assert [clock(0), clock(61.9), clock(1200)] == ["0:00", "1:01", "20:00"]
+
+
+if __name__ == "__main__":
+    sys.exit(Invented.parse(Options).main())
