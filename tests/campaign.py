@@ -37,7 +37,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
-from typing import ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
 import uvloop
@@ -251,7 +251,7 @@ async def together(*work: Awaitable[object], beside: Iterable[Awaitable[object]]
     them. All have ended when this returns or raises."""
     watching = [asyncio.ensure_future(one) for one in beside]
     working = [asyncio.ensure_future(one) for one in work]
-    ends = [*watching, asyncio.gather(*working)]
+    ends: list[asyncio.Future[Any]] = [*watching, asyncio.gather(*working)]
     try:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         next(end for end in ends if end.done()).result()

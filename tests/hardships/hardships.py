@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -43,8 +44,8 @@ class Hardships(Campaign[Options]):
         hold_s, count = self.options.hold, self.options.connections
         async with Shop(self.path) as shop:
             for what, trouble in (
-                (f"ulimit -n 256, and {count:,} idle connections", lambda: shop.idle_connections(count, hold_s)),
-                (f"a disk that is full for {hold_s:g} s", lambda: shop.full_disk(hold_s)),
+                (f"ulimit -n 256, and {count:,} idle connections", partial(shop.idle_connections, count, hold_s)),
+                (f"a disk that is full for {hold_s:g} s", partial(shop.full_disk, hold_s)),
                 ("all nodes come back at other addresses", shop.new_addresses),
                 ("all nodes are lost, and restored from a backup", shop.restore),
             ):
