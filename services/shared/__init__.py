@@ -1,1 +1,1 @@
-"""What all services are built of: HTTP, the use of the store, background jobs, and problems. It knows no service."""
+"""The parts of all services: HTTP, the use of the store, background jobs, and problems. They know no service."""

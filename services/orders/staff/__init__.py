@@ -1,1 +1,1 @@
-"""What staff need for their work on orders: search, statistics, and notes."""
+"""The tools of staff for orders: search, statistics, and notes."""
