@@ -145,7 +145,7 @@ class Cluster:
                 log = scratch / f"{name}.log"
                 self._servers[client] = Server(f"node {name}", command, log, environment=environment())
         # A new cluster takes requests of the newest version only when its leader has seen all members.
-        version = versions.VERSION if self._servers else versions.FIRST
+        version = versions.VERSION if self._servers else versions.UNAGREED
         self.leader = wait_until("a leader", lambda: self._find_leader(version), list(self._servers.values()))
 
     def prepare(self, keys: Iterable[model.Mutation]) -> None:
@@ -169,7 +169,7 @@ class Cluster:
             server.stop()
         self._servers.clear()
 
-    def _find_leader(self, version: int = versions.FIRST) -> str | None:
+    def _find_leader(self, version: int = versions.UNAGREED) -> str | None:
         """Return the client address of the leader, if one of the endpoints says that it leads, and that the cluster has
         at least this version."""
         for address in self.endpoints:

@@ -26,7 +26,7 @@ def encoded_batch(kind: Kind, count: int) -> bytes:
         codec.RawBatchItem(1000 + turn, 5, 5, Raw(request))
         for turn, request in enumerate(encoded_requests(kind, count))
     ]
-    return codec.encode_batch(1_700_000_000_000, items)
+    return codec.encode_batch(1_700_000_000_000, items, versions.VERSION)
 
 
 class Entries:

@@ -14,17 +14,16 @@ from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.protocol.backup import FORMAT, WITH_ACCESS, WITH_REVOKED, BackupWriter, Header, SavedLease
-from kvstore.protocol.errors import Refused, Unavailable
-from kvstore.protocol.model import (
-    EXPORT_RECORDS_MAX,
+from kvstore.backup import FORMAT, BackupWriter, Header, SavedLease
+from kvstore.errors import Refused, Unavailable
+from kvstore.installed import version
+from kvstore.model import (
     LEASE_TTL_MS_MIN,
     AccessKey,
     BackupResult,
     ExportPage,
     LeaseStatus,
     NodeStatus,
-    RangeResult,
     Record,
 )
 from kvstore.protocol.packing import HEADER_BYTES
@@ -145,8 +144,6 @@ class Source(Protocol):
     async def access_list(self) -> tuple[AccessKey, ...]: ...
     async def certificates_revoked(self) -> dict[str, int]: ...
     async def export(self, export: int = 0, page: int = 0, *, address: str) -> ExportPage: ...
-    async def range(self, *, prefix: bytes, count_only: bool) -> RangeResult: ...
-    def scan(self, *, prefix: bytes, revision: int) -> AsyncIterator[Record]: ...
     def leases(self) -> AsyncIterator[int]: ...
     async def lease_status(self, lease: int) -> LeaseStatus: ...
 
@@ -170,9 +167,8 @@ async def back_up(
     runs a function in a thread. Raises `Unavailable` if no node could be read to the end.
     """
     status = await client.status()
-    access_keys = await _access_keys(client)
+    access_keys = await client.access_list()
     revoked = await _revoked(client)
-    format = WITH_REVOKED if revoked else WITH_ACCESS if access_keys else FORMAT
     # Followers first, because the leader has the most to do. An empty address means any node that the client can reach.
     alive = {peer.name for peer in status.peers if peer.connected} | {status.name}
     followers = [m.client_address for m in status.members if m.client_address and m.name in alive - {status.leader}]
@@ -181,32 +177,19 @@ async def back_up(
         made_ms = wall_ms()
         try:
             pages = _exported(client, await client.export(address=address), address)
-        except Refused as error:
-            if error.code != "invalid_request":
-                raise
-            pages = _scanned(client)  # an older node that does not know exports
         except Unavailable:
             if attempt == _ATTEMPTS_MAX:
                 raise
             continue
         try:
-            header = Header(format, status.cluster_id, 0, made_ms, version, status.ancestors)
+            header = Header(FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors)
             return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread)
-        except (Refused, Unavailable) as error:
-            if attempt == _ATTEMPTS_MAX or start is None or error.code == "revision_compacted":
+        except (Refused, Unavailable):
+            if attempt == _ATTEMPTS_MAX or start is None:
                 raise
             file.seek(start)
             file.truncate()
     raise AssertionError("a cycle does not end")
-
-
-async def _access_keys(client: Source) -> tuple[AccessKey, ...]:
-    try:
-        return await client.access_list()
-    except Refused as error:
-        if error.code != "invalid_request":
-            raise
-        return ()  # an older node, which does not know access keys
 
 
 async def _revoked(client: Source) -> dict[str, int]:
@@ -215,7 +198,7 @@ async def _revoked(client: Source) -> dict[str, int]:
     except Refused as error:
         if error.code != "invalid_request":
             raise
-        return {}  # an older node. As long as one is a member, nothing can be revoked
+        return {}  # a node of version 6. As long as one is a member, nothing can be revoked
 
 
 async def _exported(client: Source, page: ExportPage, address: str) -> AsyncGenerator[ExportPage, None]:
@@ -236,20 +219,6 @@ def _give_up(task: asyncio.Future[Any]) -> None:
     """Cancel a task if it has not ended, and take its error, which nobody needs any more."""
     task.cancel()
     task.add_done_callback(lambda task: task.cancelled() or task.exception())
-
-
-async def _scanned(client: Source) -> AsyncGenerator[ExportPage, None]:
-    """Yield the same pages from a node that does not know exports. Raises `Refused` (`revision_compacted`) if the store
-    forgets that revision before all is read."""
-    revision = (await client.range(prefix=b"", count_only=True)).revision
-    records: list[Record] = []
-    if revision:
-        async for record in client.scan(prefix=b"", revision=revision):
-            records.append(record)
-            if len(records) == EXPORT_RECORDS_MAX:
-                yield ExportPage(revision, 0, 0, tuple(records), True)
-                records.clear()
-    yield ExportPage(revision, 0, 0, tuple(records), False)
 
 
 async def _write(

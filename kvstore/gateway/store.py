@@ -74,42 +74,13 @@ class Store:
         self.chance = chance
         self._writes = _Lane(self, writes=True)
         self._reads = _Lane(self, writes=False)
-        self._too_new = versions.commands_after(versions.FIRST)  # until the cluster has told its version
-        self._asking: set[asyncio.Task[None]] = set()
 
     def run(self, block: Block, answered: Answered, *, writes: bool, size_bytes: int, until: float) -> None:
         """Run a block. `answered` may also get `answers.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has changed.
 
         `until` is the time of the loop at which the answer has to be there.
         """
-        waiting = Waiting(block, answered, writes=writes, size_bytes=size_bytes, until=until)
-        if self._too_new_in(block):
-            task = asyncio.get_running_loop().create_task(self._add_if_known(waiting))
-            self._asking.add(task)
-            task.add_done_callback(self._asking.discard)
-        else:
-            self._add(waiting)
-
-    def _too_new_in(self, block: Block) -> bytes:
-        """Return the name of a command that the cluster may not know, or empty bytes."""
-        for args in block.commands:
-            if args[0].upper() in self._too_new:
-                return args[0].upper()
-        return b""
-
-    async def _add_if_known(self, waiting: Waiting) -> None:
-        """Ask the cluster for its version first. An older cluster would run only a part of a script or transaction."""
-        try:
-            status = await self.client.status(timeout=max(0.001, waiting.until - asyncio.get_running_loop().time()))
-        except KvError as failure:
-            waiting.answered(error_reply(failure), NO_REVISION)
-            return
-        self._too_new &= versions.commands_after(status.cluster_version)
-        if name := self._too_new_in(waiting.block):
-            why = f"{name.decode()} works as soon as all nodes are upgraded; nothing was changed [upgrade_pending]"
-            waiting.answered(loading(why), NO_REVISION)
-        else:
-            self._add(waiting)
+        self._add(Waiting(block, answered, writes=writes, size_bytes=size_bytes, until=until))
 
     async def ask(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
         """Run a block, and return what `run` tells. If this is cancelled, the block may still take effect."""

@@ -1,28 +1,24 @@
 """The file format of a backup. `kvstore backup` writes such a file, and `kvstore restore` reads it.
 
-    magic                   b"kvstore backup 2\\n"
+    magic                   b"kvstore backup 4\\n"
     chunk*                  length and CRC32C (4 bytes each, big-endian), then msgpack, compressed with zlib
 
 Each chunk is one of the structs below: first a `Header`, then `Access` and `Revoked` if there are access keys and
-revoked certificates, then `Records` in the order of keys,
-then `Leases`, and last an `End`. The end has the counts, the digest of the records, and a SHA-256 of all
-bytes before it. So a file that was cut, or in which a single byte changed, is refused as damaged. Use nothing of a file
-before its end was read.
+revoked certificates, then `Records` in the order of keys, then `Leases`, and last an `End`. The end has the counts, the
+digest of the records, and a SHA-256 of all bytes before it. So a file that was cut, or in which a single byte changed,
+is refused as damaged. Use nothing of a file before its end was read.
 
 Every later format must begin in the same way: with such a line, and with a `Header` that names the same format. If the
-two agree, the file is of a newer format. If they do not, it is damaged.
+two agree, the file is of another format. If they do not, it is damaged.
 
 The digest is the same that `kvstore verify` computes: a hash over the hashes of pages. A page ends with the record that
-makes it `DIGEST_RECORDS_MAX` records or `DIGEST_BYTES_MAX` bytes. In files of format 1, which can still be read, only
-the number of records ends a page. Only files with access keys are of format 3, and only those with revoked
-certificates of format 4, so that earlier versions can read all others.
+makes it `DIGEST_RECORDS_MAX` records or `DIGEST_BYTES_MAX` bytes.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
-import sys
 import zlib
 from collections.abc import Iterator
 from typing import Any, BinaryIO, TypeVar, Union
@@ -38,10 +34,9 @@ from kvstore.protocol.packing import pack
 
 T = TypeVar("T")
 
-FORMAT = 2
-WITH_ACCESS = 3
-WITH_REVOKED = 4
-_NEWEST = WITH_REVOKED
+FORMAT = 4
+# Formats from this one on differ only in what they may hold.
+_OLDEST = 2
 _MAGIC_STEM = b"kvstore backup "
 _MAGIC_BYTES_MAX = 32  # enough for the number of any later format
 _FRAME = struct.Struct(">II")
@@ -130,10 +125,9 @@ class RecordsHash:
 
 
 class PagedHash:
-    """The digest of a whole store. It takes single records or whole pages. `format` is that of the backup file."""
+    """The digest of a whole store. It takes single records or whole pages."""
 
-    def __init__(self, format: int = FORMAT) -> None:
-        self._page_bytes_max = DIGEST_BYTES_MAX if format > 1 else sys.maxsize
+    def __init__(self) -> None:
         self._whole = RecordsHash()
         self._page = RecordsHash()
         self._in_page = 0
@@ -142,7 +136,7 @@ class PagedHash:
     def add(self, record: Record) -> None:
         self._page.add(record.key, pack(record))
         self._in_page += 1
-        if self._in_page == DIGEST_RECORDS_MAX or self._page.size_bytes >= self._page_bytes_max:
+        if self._in_page == DIGEST_RECORDS_MAX or self._page.size_bytes >= DIGEST_BYTES_MAX:
             self._end_page()
 
     def add_page(self, digest: bytes, count: int) -> None:
@@ -177,8 +171,6 @@ class BackupWriter:
     def header(
         self, header: Header, access_keys: tuple[AccessKey, ...] = (), revoked: dict[str, int] | None = None
     ) -> None:
-        """Write the beginning. The format in the header must be at least `WITH_ACCESS` if there are access keys, and
-        `WITH_REVOKED` if there are revoked certificates."""
         self._write(_MAGIC_STEM + b"%d\n" % header.format)
         self._chunk(header)
         for at in range(0, len(access_keys), _ACCESS_KEYS_PER_CHUNK):
@@ -226,18 +218,18 @@ class BackupWriter:
 def read_backup(file: BinaryIO) -> Iterator[Chunk]:
     """Yield every chunk of a file, in order, after checking it. The `End` comes last, and only if the file is whole.
 
-    Raises `Refused`: `backup_damaged`, `backup_format_newer`.
+    Raises `Refused`: `backup_damaged`, `backup_format_newer`, `backup_format_older`.
     """
     sha = hashlib.sha256()
     magic = file.readline(_MAGIC_BYTES_MAX)
     format = _format_of(magic)
-    if format > _NEWEST:
-        raise _newer_or_damaged(file, format, len(magic))
     if not format:
         raise Refused("this file is not a backup of kvstore, or its beginning is damaged", code="backup_damaged")
+    if not _OLDEST <= format <= FORMAT:
+        raise _unknown_or_damaged(file, format, len(magic))
     sha.update(magic)
     offset = len(magic)
-    hashed = PagedHash(format)
+    hashed = PagedHash()
     leases = records = 0
     last_key: bytes | None = None
     expected: tuple[type, ...] = (Header,)
@@ -249,9 +241,7 @@ def read_backup(file: BinaryIO) -> Iterator[Chunk]:
         if isinstance(chunk, Header):
             if chunk.format != format:
                 raise _damaged(offset, f"its first line says format {format}, and its header {chunk.format}")
-            expected = (Access, Records, Leases, End) if format >= WITH_ACCESS else (Records, Leases, End)
-            if format >= WITH_REVOKED:
-                expected += (Revoked,)
+            expected = (Access, Revoked, Records, Leases, End)
         elif isinstance(chunk, (Access, Revoked)):
             pass
         elif isinstance(chunk, Leases):
@@ -303,15 +293,17 @@ def _decoded(decoder: msgspec.msgpack.Decoder[T], body: bytes, offset: int) -> T
         raise _damaged(offset, str(error)) from error
 
 
-def _newer_or_damaged(file: BinaryIO, format: int, offset: int) -> Refused:
-    """Return the error for a file whose first line names a newer format. If its header does not, a byte was changed."""
+def _unknown_or_damaged(file: BinaryIO, format: int, offset: int) -> Refused:
+    """Return the error for a file whose first line names an unknown format. If its header differs, it is damaged."""
     _, body = _framed(file, offset)
     named = _decoded(_header_decoder, body, offset).format
     if named != format:
         return _damaged(offset, f"its first line says format {format}, and its header {named}")
+    way = "newer" if format > FORMAT else "older"
     return Refused(
-        f"the backup is of format {format}; this version knows up to {_NEWEST}: restore it with a newer one",
-        code="backup_format_newer",
+        f"the backup is of format {format}, and this program knows formats {_OLDEST} to {FORMAT}: restore it with "
+        f"a program that is {way}",
+        code="backup_format_newer" if format > FORMAT else "backup_format_older",
     )
 
 

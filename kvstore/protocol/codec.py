@@ -38,7 +38,7 @@ class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     """One request of a batch. With `session` 0, a request that is sent twice takes effect twice.
 
     `actor` is the number of the secret, or of the access key, with which its client has proved who it is
-    (`state/access.py`). It is left out for a client without a key, and in all entries below `versions.WITH_ACCESS`.
+    (`state/access.py`). It is left out for a client without a key.
     """
 
     session: int
@@ -454,7 +454,7 @@ def decode_events(events: list[Raw]) -> tuple[model.Event, ...]:
     return tuple(_decode(_event_decoder, event, "event", "malformed_frame") for event in events)
 
 
-def encode_batch(log_time_ms: int, items: Sequence[RawBatchItem | RawActorItem], version: int = 1) -> bytes:
+def encode_batch(log_time_ms: int, items: Sequence[RawBatchItem | RawActorItem], version: int) -> bytes:
     return _encoder.encode((version, log_time_ms, items))  # a `Batch`
 
 

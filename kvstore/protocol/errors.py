@@ -133,6 +133,7 @@ REFUSED_CODES = frozenset(
         "cannot_remove_leader",
         "backup_damaged",  # cut, changed, or not a backup
         "backup_format_newer",
+        "backup_format_older",
     }
 )
 UNAVAILABLE_CODES = frozenset(
@@ -159,6 +160,7 @@ STARTUP_CODES = frozenset(
         "startup_failed",
         "data_dir_in_use",
         "data_format_newer",
+        "data_format_older",
         "data_dir_not_empty",  # a new node needs an empty directory, and this one has files of something else
         "data_dir_mismatch",  # the directory belongs to another node or cluster
         "wal_damaged",

@@ -684,10 +684,10 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `behind`: says in words how the node lags behind its leader. Empty if it is up to date, as far as it knows.
     - `size_bytes`: the size of all records and of the history that is kept.
     - `node_id`: the id of the node's log, the same as `Member.node_id`.
-    - `tls`: `required`, `optional` or `off`. Empty if the node runs an older version.
+    - `tls`: `required`, `optional` or `off`.
     - `relays`: the node can pass requests on to the leader now, or is the leader.
     - `ancestors`: the ids of the clusters from which this one was restored or recovered, the nearest first.
-    - `clock_ms`: the time by the node's clock, in milliseconds since 1970. 0 if the node runs an older version.
+    - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
     """
 
     name: str

@@ -35,7 +35,7 @@ def members(db: Database, args: Args) -> Reply:
     name, revision, start, end, reverse, count = args
     key = _key_at(db, name, int(revision))
     # Without an id, the prefix would be that of the members of all keys.
-    if key is None or (db.shared.has_guards and not key.table.stored_id):
+    if key is None or not key.table.stored_id:
         return None
     prefix = members_of(db.shared.root, key.table.stored_id)
     found = db.shared.view.scan(prefix + start, prefix + end if end else prefix_end(prefix), reverse == b"1")

@@ -8,7 +8,7 @@ written once.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from itertools import islice
@@ -146,10 +146,8 @@ class Shared:
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
     - `selected`: the database that the next command uses.
-    - `too_new`: the names of commands that the version of the log entry does not have.
-    - `has_guards`: false if the version of the log entry is below `versions.WITH_REDIS_GUARDS`.
-    - `keeps_limits`: false if it is below `versions.WITH_WORK`. All messages are then one record, of any size, and
-      `portion` does not look at sizes.
+    - `keeps_limits`: false if the version of the log entry is below `versions.WITH_WORK`. All messages are then one
+      record, of any size, and `portion` does not look at sizes.
     """
 
     __slots__ = (
@@ -157,7 +155,6 @@ class Shared:
         "_databases",
         "_events",
         "committed_ms",
-        "has_guards",
         "keeps_limits",
         "lives_from_ms",
         "messages",
@@ -165,7 +162,6 @@ class Shared:
         "root",
         "seed",
         "selected",
-        "too_new",
         "view",
         "writes",
     )
@@ -177,8 +173,7 @@ class Shared:
         self.committed_ms = committed_ms
         self.writes = writes
         self.seed = seed
-        self.too_new: Container[bytes] = ()
-        self.has_guards = self.keeps_limits = True
+        self.keeps_limits = True
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.messages: list[tuple[bytes, bytes]] = []

@@ -204,8 +204,7 @@ def copy(db: Database, args: Args) -> Reply:
     made.set_info(key.info)
     made.expire_at(key.deadline_ms)
     target.notify("g", "copy_to", args[1])
-    if db.shared.has_guards:
-        target.settle()
+    target.settle()
     return 1
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from kvstore.redis import (  # noqa: F401  # they add commands
     bits,
@@ -40,11 +40,11 @@ _SHOWN_BYTES_MAX = 128
 _COMMAND_US = 8
 
 
-def find(args: Args, too_new: Container[bytes] = ()) -> Command:
-    """Return the command that the arguments name. Raises `CommandError` if there is none, if its name is among
-    `too_new`, or if it takes another number of arguments."""
+def find(args: Args, *, is_hidden: bool = False) -> Command:
+    """Return the command that the arguments name. Raises `CommandError` if there is none, if `is_hidden`, or if
+    it takes another number of arguments."""
     found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
-    if found is None or (too_new and args[0].upper() in too_new):
+    if found is None or is_hidden:
         shown = b""
         for argument in args[1:_SHOWN_BYTES_MAX]:
             if len(shown) >= _SHOWN_BYTES_MAX:
@@ -59,7 +59,7 @@ def find(args: Args, too_new: Container[bytes] = ()) -> Command:
 
 def find_public(args: Args) -> Command:
     """Return the command like `find`, but refuse those that only the gateway sends. Their names begin with `_`."""
-    return find(args, (args[0].upper(),) if args[0][:1] == b"_" else ())
+    return find(args, is_hidden=args[0][:1] == b"_")
 
 
 def run_one(shared: Shared, args: Args) -> Reply:
@@ -67,7 +67,7 @@ def run_one(shared: Shared, args: Args) -> Reply:
     database, work = shared.selected, shared.view.work
     try:
         work.spend(_COMMAND_US)
-        found = find(args, shared.too_new)
+        found = find(args)
         if found.writes and not shared.writes:
             raise RequestRefused(f"ERR {found.name} writes, and this is a read")
         reply = found.run(database, counted(args[1:], work))

@@ -19,11 +19,11 @@ class Touched(Struct, frozen=True):
     is_written: bool
 
 
-def touched(root: bytes, database: int, commands: Iterable[Args], *, has_guards: bool) -> Iterator[Touched]:
+def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[Touched]:
     """Yield what the commands touch. Unknown commands touch nothing, and fail later.
 
     A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,
-    are left out. `has_guards` is as in `Shared`.
+    are left out.
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())
@@ -34,7 +34,7 @@ def touched(root: bytes, database: int, commands: Iterable[Args], *, has_guards:
             continue
         if command.name in _ELSEWHERE:
             if command.name == "SELECT" and args[1].isdigit():
-                if args[1] in _DATABASES or not has_guards:  # `SELECT 01` fails, so the database stays
+                if args[1] in _DATABASES:  # `SELECT 01` fails, so the database stays
                     database = int(args[1])
                 continue
             yield Touched(root, prefix_end(root), command.writes)

@@ -108,8 +108,8 @@ class Batcher:
         self.commit_times = Meter()
         """How long entries took from the proposal to the answers, whatever these were."""
         self.proposed_entries = self.proposed_requests = 0
-        self.entry_version = versions.FIRST
-        """The cluster's version, which new entries carry."""
+        self.entry_version = versions.OLDEST
+        """The version that new entries carry (`versions.py`)."""
 
     @property
     def waiting(self) -> int:
@@ -139,7 +139,7 @@ class Batcher:
         if entry.items and (entry.size_bytes + size > ENTRY_BYTES_MAX or len(entry.items) >= ENTRY_REQUESTS_MAX):
             line.append(entry := _Entry())
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
-        if actor and self.entry_version >= versions.WITH_ACCESS:
+        if actor:
             entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
         else:
             entry.items.append(codec.RawBatchItem(session, seq, acked_below, request))

@@ -89,7 +89,7 @@ class Chores:
 
     def _care_for_access(self) -> None:
         """Create an admin key that is wanted, and end secrets whose time has passed."""
-        if not self._raft.accepting or self._machine().version < versions.WITH_ACCESS:
+        if not self._raft.accepting:
             return
         access = self._machine().access
         wanted = self._admin_keys.wanted(access)

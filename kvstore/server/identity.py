@@ -14,11 +14,11 @@ from collections.abc import Callable
 import google_crc32c
 import msgspec
 
-from kvstore.protocol import addresses
-from kvstore.protocol.addresses import split_address
-from kvstore.protocol.errors import StartupError
-from kvstore.protocol.limits import is_node_name
-from kvstore.protocol.model import Member
+from kvstore import addresses, versions
+from kvstore.addresses import split_address
+from kvstore.errors import StartupError
+from kvstore.limits import is_node_name
+from kvstore.model import Member
 from kvstore.raft.birth import is_founded_with
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
 from kvstore.raft.state_directory import StateDirectory
@@ -26,7 +26,7 @@ from kvstore.raft.wire.connection import UNBORN
 from kvstore.system.env import Chance, Files
 from kvstore.system.shortage import lacked_by
 
-# Format 2 gave META a checksum. Format 3 added founders and ancestors. Without them, META is written in format 2.
+# A META without founders and ancestors is written in format 2.
 DATA_FORMAT = 3
 # A program that was stopped for more restores than this must be told its cluster by a person.
 ANCESTORS_MAX = 64
@@ -68,7 +68,7 @@ def _parent(path: str) -> str:
 
 
 class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The content of `META`. Format 1 has no checksum.
+    """The content of `META`.
 
     - `cluster_id`: in a restored directory it is `UNBORN` and the founding id, until the cluster is born.
     - `ancestors`: the clusters from which this one was restored or recovered, the nearest first.
@@ -99,8 +99,6 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_whole(self) -> bool:
-        if self.format == 1:
-            return not self.checksum
         return self == Meta.of(self.name, self.cluster_id, self.ancestors, self.founders, self.first_members)
 
     @property
@@ -114,8 +112,8 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def read_meta(files: Files, path: str) -> Meta:
-    """Return whose directory this is. Raises `StartupError`: `data_format_newer`, `state_damaged`, or `startup_failed`
-    if the system has too little memory or too few descriptors."""
+    """Return whose directory this is. Raises `StartupError`: `data_format_newer`, `data_format_older`,
+    `state_damaged`, or `startup_failed` if the system has too little memory or too few descriptors."""
     meta_path = f"{path}/META"
     try:
         raw = files.read(meta_path)
@@ -127,6 +125,8 @@ def read_meta(files: Files, path: str) -> Meta:
                 code="data_format_newer",
             )
         meta = msgspec.json.decode(raw, type=Meta)
+        if meta.format == 1 and not meta.checksum:
+            raise versions.too_old(path)
         if not meta.is_whole:
             raise ValueError("its checksum is wrong")
         return meta

@@ -398,7 +398,7 @@ class ServerNode:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
                 raise Refused("session, seq and acked_below are numbers from 0 to 2^63 - 1")
-            if self._batcher.entry_version < versions.NEWEST_NEED:
+            if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
             kept = self.machine.kept_answer(frame, actor)  # an earlier attempt may have come before the store was full
@@ -497,9 +497,9 @@ class ServerNode:
                 done(Refused(f"{message}; join with this cluster's token", code="wrong_cluster"))
                 return
             new = model.Member(frame.name, frame.peer_address, frame.client_address, frame.node_id, voter=False)
-            raft.add_learner(new, done, version=self.machine.version)
+            raft.add_learner(new, done, version=self._batcher.entry_version)
         elif isinstance(frame, codec.MemberPromote):
-            raft.promote(frame.name, done, version=self.machine.version)
+            raft.promote(frame.name, done, version=self._batcher.entry_version)
         elif isinstance(frame, codec.MemberRemove):
             raft.remove(frame.name, done, force=frame.force)
         else:
@@ -571,7 +571,7 @@ class ServerNode:
         self._reads.applied()
         self._watches.applied()
         self._quota.look()
-        self._batcher.entry_version = machine.version
+        self._batcher.entry_version = max(machine.version, versions.OLDEST)
 
     def _access_changed(self, access: Access) -> None:
         """End the connections and watches of clients that have lost their access."""
@@ -649,7 +649,7 @@ class ServerNode:
         self._chores = Chores(env, raft, lambda: self.machine, self._log_clock, self._batcher, self._log, admin_keys)
         self._quota = Quota(self.options.quota_bytes, lambda: self.machine, self._log)
         self._quota.look()
-        self._batcher.entry_version = self.machine.version
+        self._batcher.entry_version = max(self.machine.version, versions.OLDEST)
         raft.on_leadership = self._leadership_changed
         raft.on_applied = self._applied
         raft.on_fatal = self._failed

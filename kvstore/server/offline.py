@@ -58,7 +58,7 @@ def restore(
     The node belongs to a new cluster of `members`. Do the same for each member, with the same file, names and token:
     then they give birth to one cluster at their first start. Its id is new, so no other cluster can mix with it.
 
-    On return, everything is durable. Raises `Refused` (`backup_damaged`, `backup_format_newer`), `StartupError`
+    On return, everything is durable. Raises `Refused` as `read_backup` does, `StartupError`
     (`data_dir_not_empty`, `data_dir_in_use`, …), or OSError. The directory is then empty again, except for `LOCK`, or
     the error says what to remove.
 

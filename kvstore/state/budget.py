@@ -21,8 +21,6 @@ request.
 **Work** is the time that a request takes, in all that it does (`kvstore/work.py`). A request may do `WORK_US_MAX`.
 When an entry has done a third of that, it only takes cheap requests, and sends the others back. So a costly request
 cannot keep the cheap ones of other clients out. Entries below `versions.WITH_WORK` have no limit on work.
-
-Up to version 2 of a cluster, each operation had a limit of its own, and only on the number of records: `OldBudget`.
 """
 
 from __future__ import annotations
@@ -30,10 +28,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from kvstore import work
-from kvstore.protocol import model
-from kvstore.protocol.errors import Refused, Unavailable
-from kvstore.work import TooMuchWork, Work, pace
+from kvstore import model, work
+from kvstore.errors import Refused, Unavailable
+from kvstore.work import TooMuchWork, Work
 
 Pairs = Iterator[tuple[bytes, bytes]]
 
@@ -45,7 +42,6 @@ LARGE_BYTES = 512
 _PAST_RANGES_MAX = 16
 # A range also looks through the keys that its entry has written. This many of them take as long as one record.
 _WRITTEN_PER_RECORD = 16
-_UNBOUNDED = model.INT64_MAX
 # The work to read a record and to do something with it, and to copy its bytes a few times.
 _SCANNED_US = 3
 BYTES_PER_US = 256
@@ -97,8 +93,6 @@ class Budget:
         "work",
         "written_bytes",
     )
-
-    is_per_operation = False
 
     def __init__(self, *, is_entry: bool, limits_work: bool = True) -> None:
         self._is_entry = is_entry
@@ -160,11 +154,6 @@ class Budget:
         """How many records the request may still scan, and how many bytes."""
         scanned = self._scanned
         return max(0, scanned.records_end - scanned.records), max(0, scanned.bytes_end - scanned.size_bytes)
-
-    @property
-    def left_to_count(self) -> tuple[int, int]:
-        """The same for records that are only counted."""
-        return self.left
 
     def scanning(self, pairs: Pairs) -> Pairs:
         """Yield the pairs, and count each as scanned."""
@@ -234,51 +223,6 @@ class Budget:
     def end_lease(self, records: int, size_bytes: int) -> None:
         """Count the records of a lease that ends. There is no limit: all of them are deleted with it."""
         self._replaced.add(records, size_bytes)
-
-
-class OldBudget(Budget):
-    """The rules for entries below `versions.WITH_BUDGETS`. Sessions store its refusals, so keep their words."""
-
-    __slots__ = ()
-
-    is_per_operation = True
-
-    def begin(self) -> None:
-        pass
-
-    @property
-    def spent(self) -> bool:
-        return False
-
-    @property
-    def left(self) -> tuple[int, int]:
-        return _UNBOUNDED, _UNBOUNDED
-
-    @property
-    def left_to_count(self) -> tuple[int, int]:
-        return model.SCANNED_MAX, _UNBOUNDED
-
-    def scanning(self, pairs: Pairs) -> Pairs:
-        for scanned, pair in enumerate(pairs):
-            if scanned == model.SCANNED_MAX:
-                raise Refused(
-                    f"there are more than {model.SCANNED_MAX} records in this range; do it in parts",
-                    code="range_too_large",
-                )
-            pace(_SCANNED_US)
-            yield pair
-
-    def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
-        pace(records * each_us)
-
-    def count_ahead(self, pairs: Pairs) -> int:
-        return sum(1 for _ in islice(pairs, model.COUNT_AHEAD_MAX))
-
-    def count_replaced(self, records: int, size_bytes: int) -> None:
-        pass
-
-    def end_lease(self, records: int, size_bytes: int) -> None:
-        pass
 
 
 def sent_back() -> Unavailable:

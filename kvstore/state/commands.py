@@ -29,7 +29,7 @@ from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
-from kvstore.work import TooMuchWork, Work, pace, paced
+from kvstore.work import TooMuchWork, Work, paced
 
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
@@ -84,7 +84,7 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
         words += 4 + sum(map(len, block.commands[:4]))
         if words > _LOOKED_AT_MAX:
             return False
-        records = islice(touched(request.root, block.database, block.commands[:4], has_guards=True), 4)
+        records = islice(touched(request.root, block.database, block.commands[:4]), 4)
         if all(rights.writes.hold(one.start, one.end) or not one.is_written for one in records):
             return False
     return bool(request.blocks)
@@ -107,8 +107,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             answer = answers.NEEDS_LOG
         except ReplyTooLarge:
             answer = answers.TOO_LARGE
-            if view.rules >= versions.WITH_REDIS_GUARDS:
-                size_bytes += _ANSWER_BYTES_MAX  # the work was done
+            size_bytes += _ANSWER_BYTES_MAX  # the work was done
         except TooMuchWork:
             answer = _TOO_MUCH_WORK if isinstance(view.budget.too_much_work(), Refused) else answers.AGAIN
         except RequestRefused as error:
@@ -152,14 +151,11 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
             return answers.CHANGED
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.lives_from_ms = max(now_ms, moment.now_ms)
-    shared.too_new = versions.commands_after(view.rules)
-    shared.has_guards = view.rules >= versions.WITH_REDIS_GUARDS
     shared.keeps_limits = view.rules >= versions.WITH_WORK
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
-    # By the older rules, all commands run even if the replies are too large already.
-    answer = encode_all(replies if shared.has_guards else list(replies), block.protocol, _ANSWER_BYTES_MAX)
+    answer = encode_all(replies, block.protocol, _ANSWER_BYTES_MAX)
     records.work.spend(len(answer) // _REPLY_BYTES_PER_US)
     records.finish()
     return answer
@@ -170,11 +166,9 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: W
     # Commands also write records beside their keys, such as `*members/`. Under another root, those belong to others.
     if root != REDIS_ROOT and rules >= versions.WITH_WORK:
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
-    too_new, has_guards = versions.commands_after(rules), rules >= versions.WITH_REDIS_GUARDS
-    commands = [args for args in block.commands if args[0].upper() not in too_new] if too_new else block.commands
     # If a block brings its own time, even a command that reads can delete a key as expired.
-    writes_all = has_guards and block.at_ms > 0
-    for record in touched(root, block.database, (counted(args, work) for args in commands), has_guards=has_guards):
+    writes_all = block.at_ms > 0
+    for record in touched(root, block.database, (counted(args, work) for args in block.commands)):
         work.spend(2)
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
@@ -254,9 +248,6 @@ class _Records:
         return self._revision.to_bytes(8, "big") + self._ids.to_bytes(4, "big")
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
-        if self._view.rules < versions.WITH_REDIS_GUARDS:
-            pace(STEP_US * steps)
-            return
         self._view.budget.begin()
         try:
             self._view.budget.count_scanned(steps, size_bytes, STEP_US)

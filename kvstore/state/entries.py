@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.protocol import codec, versions
-from kvstore.protocol.errors import InternalError, Refused, StartupError
+from kvstore import codec, model, versions
+from kvstore.errors import InternalError, Refused, StartupError
 from kvstore.state.sessions import POSITION_BITS
 from kvstore.work import pace
 
 # In the worst case, one microsecond decodes this many bytes. So a larger entry is decoded request by request.
 _DECODED_BYTES_PER_US = 8
 _AT_ONCE_BYTES_MAX = 128 * 1024
+# Entries of lower versions do not say who sent each request.
+NAMES_ACTORS_SINCE = 4
+# The rules before `versions.OLDEST` did not refuse all that is refused with these codes now.
+_NEWER_REFUSALS = ("range_too_large", "overloaded", "lease_full", "access_denied")
 
 
 def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
@@ -31,6 +35,18 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
     if len(entry.items) > 1 << POSITION_BITS:
         raise InternalError(f"entry {index} holds {len(entry.items)} requests; at most {1 << POSITION_BITS} may be")
     return entry
+
+
+def check_early_entry(index: int, entry: codec.Batch, results: list[bytes]) -> None:
+    """Raise `StartupError(data_format_older)` if an entry below `versions.OLDEST` may once have had other `results`.
+
+    A program of version `OLDEST` writes such entries in the first moments of a cluster, until it has raised the
+    version. Their rules are gone, and those of `OLDEST` are used. These differ in limits and in Redis commands.
+    """
+    for item, result in zip(entry.items, map(codec.decode_result, results), strict=True):
+        is_refused = isinstance(result, model.ErrorResult) and result.code in _NEWER_REFUSALS
+        if is_refused or isinstance(item.request, model.RunCommands):
+            raise versions.too_old(f"entry {index} of the log")
 
 
 class _RawBatch(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

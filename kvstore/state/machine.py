@@ -60,7 +60,7 @@ from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
-from kvstore.state.entries import decode_entry, newer_entry
+from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
 from kvstore.state.export import Export
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place
 from kvstore.state.layout import FORMAT, M_EPOCHS, M_FORMAT, M_MEMBERS, M_POSITION, Epoch, Position, check_format
@@ -154,7 +154,7 @@ class Machine:
         storage = self._open_storage(path)
         try:
             position, members, epochs = _read_position(storage, path)
-            version = int(storage.get(M_FORMAT) or versions.FIRST)
+            version = int(storage.get(M_FORMAT) or versions.UNAGREED)
             sessions = Sessions.load(storage, position.outcomes_from)
             leases = Leases.load(storage)
             access = Access.load(storage)
@@ -239,8 +239,8 @@ class Machine:
     def apply(self, index: int, term: int, kind: int, payload: bytes | memoryview) -> list[bytes]:
         """Apply the entry after `applied_index`. Returns the encoded result of each request of a DATA entry, in order.
 
-        Returns nothing for other kinds. Raises `InternalError`, `StartupError(data_format_newer)` or `StorageFailed`.
-        After an exception, no further entry is taken.
+        Returns nothing for other kinds. Raises `InternalError`, `StorageFailed`, or `StartupError`
+        (`data_format_newer`, `data_format_older`). After an exception, no further entry is taken.
         """
         if self._stopped:
             raise InternalError(f"this node applies no more entries: {self._stopped}")
@@ -264,14 +264,15 @@ class Machine:
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
         entry = decode_entry(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
-        view = Overlay(self._records, self._leases, self._access, self._version, entry.version)
+        rules = max(entry.version, versions.OLDEST)
+        view = Overlay(self._records, self._leases, self._access, self._version, rules)
         sessions = self._sessions
         sessions.begin(index, log_time_ms)
         admit, settle, execute = sessions.admit, sessions.settle, txn.execute
         view.prefetch(named_keys([item.request for item in entry.items]))
         # A leader that did not know the access keys yet has left out who sent each request.
-        names_actors = entry.version >= versions.WITH_ACCESS or self._access.is_open
-        has_shares = entry.version >= versions.WITH_SHARES
+        names_actors = entry.version >= NAMES_ACTORS_SINCE or self._access.is_open
+        has_shares = rules >= versions.WITH_SHARES
         rights: Rights | None = None
         actor, access = -1, self._access  # of the request before
         results: list[bytes] = []
@@ -304,7 +305,7 @@ class Machine:
                 session = admitted
             if not rights.is_admin and (denied := _denied(rights, request)) is not None:
                 answer = denied
-            elif entry.version >= rights.only_commands_since and could_forge(request):
+            elif rules >= rights.only_commands_since and could_forge(request):
                 answer = _ONLY_BY_COMMANDS
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
@@ -321,6 +322,8 @@ class Machine:
                 settle(session, item, answer)
             size_bytes += len(answer)
             answered(answer)
+        if entry.version < rules and names_actors:
+            check_early_entry(index, entry, results)
         self._commit(index, term, log_time_ms, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
@@ -490,9 +493,9 @@ class Machine:
         if type(request) is OpenSession:
             return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY
         denied = _denied(rights, request)
-        if denied is not None or self._version < versions.WITH_REDIS_GUARDS:
+        if denied is not None:
             return denied
-        if self._version >= rights.only_commands_since and could_forge(request):
+        if max(self._version, versions.OLDEST) >= rights.only_commands_since and could_forge(request):
             return _ONLY_BY_COMMANDS
         return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
 
@@ -632,8 +635,7 @@ class Machine:
         state = hashlib.blake2b(digest_size=16)
         position = self._position
         stands = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
-        # Version 1 did not know the cluster's version. Without it, digests can be compared with those of its programs.
-        state.update(layout.encode(stands if self._version == versions.FIRST else (*stands, self._version)))
+        state.update(layout.encode(stands if self._version == versions.UNAGREED else (*stands, self._version)))
         state.update(layout.encode(self._sessions.observable()))
         state.update(layout.encode(self._leases.observable()))
         if not self._access.is_open:
@@ -754,6 +756,8 @@ def _read_position(storage: Storage, path: str) -> tuple[Position, bytes, list[E
             )
         position = layout.decode_position(encoded)
         check_format(position.format)
+        if position.records_bytes < 0:
+            raise versions.too_old(f"the state in {path}")
         stored_epochs = storage.get(M_EPOCHS)
         epochs = [] if stored_epochs is None else layout.decode_epochs(stored_epochs)
     except (msgspec.DecodeError, ValueError) as error:

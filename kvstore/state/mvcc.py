@@ -25,7 +25,7 @@ from msgspec import Struct
 from kvstore.protocol import versions
 from kvstore.state import layout
 from kvstore.state.access import Access
-from kvstore.state.budget import BYTES_PER_US, Budget, OldBudget, Pairs
+from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
 from kvstore.state.layout import (
     AFTER_TERMINATOR,
     CURRENT,
@@ -155,8 +155,6 @@ class Records:
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
         self._batches: dict[bytes, _IndexedBatch] = {}
         self.records_bytes = position.records_bytes
-        if self.records_bytes < 0:
-            self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
 
     @property
     def history_bytes(self) -> int:
@@ -572,8 +570,7 @@ class Overlay:
         self.revision = base.revision
         self.version = version
         self.rules = versions.VERSION if rules is None else rules
-        budget = Budget if self.rules >= versions.WITH_BUDGETS else OldBudget
-        self.budget = budget(is_entry=rules is not None, limits_work=self.rules >= versions.WITH_WORK)
+        self.budget = Budget(is_entry=rules is not None, limits_work=self.rules >= versions.WITH_WORK)
         self.compacted_revision = base.compacted_revision
         self.changes: dict[bytes, Change] = {}
         self.events: layout.Events = []

@@ -14,10 +14,10 @@ revoke a lease of another one.
 
 from __future__ import annotations
 
-from kvstore.protocol import versions
-from kvstore.protocol.backup import SavedLease
-from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, GrantLease, Record
-from kvstore.protocol.packing import pack
+from kvstore import versions
+from kvstore.backup import SavedLease
+from kvstore.model import RESTORED_AHEAD, AccessKey, Record
+from kvstore.packing import pack
 from kvstore.state import layout
 from kvstore.state.access import Access
 from kvstore.state.layout import (
@@ -36,7 +36,6 @@ from kvstore.state.layout import (
 from kvstore.state.storage import Storage
 
 FIRST_TERM = 1
-_WITH_LEASES = versions.needed_by(GrantLease(0))
 # Records in one write batch of the storage.
 _BATCH_RECORDS = 1000
 
@@ -57,7 +56,7 @@ class Restoring:
         self._storage = storage
         self._batch = storage.batch()
         self._in_batch = 0
-        self._version = versions.FIRST
+        self._version = versions.OLDEST
 
     def records(self, records: tuple[Record, ...]) -> None:
         put = self._batch.put
@@ -71,7 +70,6 @@ class Restoring:
                 put = self._batch.put
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
-        self._version = max(self._version, versions.WITH_ACCESS)
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(numbers)).prepare(self._batch, Access({}, 0))
 
@@ -82,7 +80,6 @@ class Restoring:
 
     def leases(self, leases: tuple[SavedLease, ...], log_time_ms: int) -> None:
         for lease in leases:
-            self._version = max(self._version, _WITH_LEASES)
             deadline_ms = log_time_ms + lease.remaining_ms
             self._batch.put(LEASE + pack_u64(lease.id), layout.encode(LeaseRecord(FORMAT, lease.ttl_ms, deadline_ms)))
 
@@ -90,7 +87,7 @@ class Restoring:
         """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.
 
         Leases go on from that time. `members` is the configuration, as consensus encodes it. The cluster's version is
-        the lowest that the records and leases need. The members may be restored by different programs, so each must
+        the lowest that the backup's content needs. The members may be restored by different programs, so each must
         know it. The leader raises it soon.
         """
         index, newest = first_index(revision), revision + RESTORED_AHEAD

@@ -123,7 +123,7 @@ class Rights:
         self.only_commands_since = INT64_MAX
         """From this version of the cluster on, the key may not send requests that `could_forge`."""
         if self.has_some_redis_keys:
-            self.only_commands_since = versions.WITH_REDIS_GUARDS
+            self.only_commands_since = versions.OLDEST
         elif not reads_all and any(map(_is_redis_key, key.read)):
             self.only_commands_since = versions.WITH_WORK
 

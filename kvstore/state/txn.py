@@ -23,11 +23,11 @@ from collections.abc import Callable
 from itertools import chain
 from typing import NamedTuple
 
-from kvstore.protocol import codec, model, versions
-from kvstore.protocol.backup import RecordsHash
-from kvstore.protocol.counter import parse_number, sum_after
-from kvstore.protocol.errors import Refused, Unavailable
-from kvstore.protocol.model import (
+from kvstore import codec, model
+from kvstore.backup import RecordsHash
+from kvstore.counter import parse_number, sum_after
+from kvstore.errors import Refused, Unavailable
+from kvstore.model import (
     Add,
     AddResult,
     Compare,
@@ -49,7 +49,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
 from kvstore.state.layout import FORMAT, HEADER_BYTES, pack_header, record_of, unpack_header
-from kvstore.state.leases import LeaseMoves
+from kvstore.state.leases import LeaseMoves, not_found
 from kvstore.state.mvcc import Overlay
 from kvstore.work import TooMuchWork, pace, paced, paced_sorted
 
@@ -141,10 +141,7 @@ def _put_alone(view: Overlay, put: Put) -> PutResult:
     revision = view.revision + 1
     record = _put_record(put, before, revision)
     if put.lease:
-        if view.rules < versions.WITH_BUDGETS:
-            view.leases.check_room(put.lease, 1)
-        else:
-            LeaseMoves(view.leases, view.get).write(key, before, put.lease, len(record))
+        LeaseMoves(view.leases, view.get).write(key, before, put.lease, len(record))
     view.write({key: record}, {key: before})
     if put.prev and before is not None:
         return PutResult(revision, record_of(key, before))
@@ -295,12 +292,10 @@ class _Run:
 
         Raises `Refused`: `lease_not_found`, `lease_full`.
         """
-        if self._lease_moves is None or self._view.rules < versions.WITH_BUDGETS:
-            # By the old rules, each write counted as a new record of the lease, even if the record was under it before.
-            if lease:
-                self._view.leases.check_room(lease, len(self._writes) + 1)
-        else:
+        if self._lease_moves is not None:
             self._lease_moves.write(key, before, lease, size_bytes)
+        elif lease:
+            raise not_found(lease)
 
     def _revision_so_far(self) -> int:
         return self._revision if self._writes else self._revision - 1
@@ -542,11 +537,11 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
 
 def _counted(revision: int, budget: Budget, pairs: Pairs, may_cut: bool) -> RangeResult:
     count, size_bytes, last = 0, 0, b""
-    count_max, bytes_max = budget.left_to_count
+    count_max, bytes_max = budget.left
     for key, packed in pairs:
         size_bytes += len(key) + len(packed)
         if count == count_max or size_bytes > bytes_max:
-            if not count or not (may_cut or budget.is_per_operation):
+            if not count or not may_cut:
                 raise budget.scanned_too_far(count + 1, size_bytes)
             budget.count_scanned(count, min(size_bytes, bytes_max))
             return RangeResult(revision, (Record(last, b"", 0, 0, 0),), count, True)

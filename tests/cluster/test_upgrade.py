@@ -81,13 +81,13 @@ class Load:
         assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes are lost"
 
 
-async def leases_wait(kv: Client) -> None:
+async def new_requests_wait(kv: Client) -> None:
     async def refused() -> bool:
         with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
-            await kv.grant_lease(5.0, timeout=0.5)
+            await kv.certificates_revoke("gone", 1, timeout=0.5)
         return caught.value.code == "upgrade_pending"  # a busy machine may also not answer in time
 
-    await until(refused, PATIENCE_S, "leases wait for the new version")
+    await until(refused, PATIENCE_S, "the request waits for the new version")
 
 
 async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Path) -> None:
@@ -95,23 +95,23 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         load = Load(kv)
         first, second, third = cluster.nodes
         if not CHECKOUT:
-            await leases_wait(kv)
+            await new_requests_wait(kv)
         await cluster.restart_as(first, new=True)
         # And back again, because nothing of the new version has been used yet.
         await cluster.restart_as(first, new=False)
         await cluster.restart_as(first, new=True)
         await cluster.restart_as(second, new=True)
         if not CHECKOUT:
-            await leases_wait(kv)
+            await new_requests_wait(kv)
         leader = await cluster.leader()
         if leader == third:  # in the mixed cluster, one member of each version leads in turn
             await kv.transfer_leader(first)
             await cluster.leader(other_than=third)
         if not CHECKOUT:
-            await leases_wait(kv)
+            await new_requests_wait(kv)
         look = await cluster.status(first)
         assert look is not None
-        assert CHECKOUT or look.cluster_version == 1
+        assert CHECKOUT or look.cluster_version == versions.OLDEST
         await cluster.restart_as(third, new=True)
 
         async def raised() -> bool:
@@ -119,8 +119,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
             return all(look is not None and look.cluster_version == versions.VERSION for look in looks)
 
         await until(raised, PATIENCE_S, "the cluster's version is raised")
-        granted = await kv.grant_lease(30.0)
-        await kv.put(b"leased", b"", lease=granted.lease)
+        await kv.certificates_revoke("gone", 1)
         await load.stop()
         assert len(load.acknowledged) > 100
         await load.check()
@@ -193,4 +192,4 @@ async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path)
         await kv.put(b"on", b"")
         await cluster.converged()
         looks = [await cluster.status(name) for name in cluster.nodes]
-        assert [look and look.cluster_version for look in looks] == [1, 1, 1]
+        assert [look and look.cluster_version for look in looks] == [versions.OLDEST] * 3

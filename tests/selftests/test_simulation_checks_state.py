@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec import Raw
 
-from kvstore.protocol import codec, model
-from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
-from kvstore.protocol.model import Member
+from kvstore import codec, model, versions
+from kvstore.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
+from kvstore.model import Member
 from kvstore.raft.changes import Changes
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.members import Configuration
@@ -184,7 +184,7 @@ class Requests:
     def apply(self, session: int, seq: int, acked_below: int, request: Any) -> model.Result:
         self.index += 1
         item = codec.RawBatchItem(session, seq, acked_below, Raw(codec.encode_request(request)))
-        payload = codec.encode_batch(self.now_ms, [item])
+        payload = codec.encode_batch(self.now_ms, [item], versions.VERSION)
         results = self.machine.apply(self.index, 1, EntryKind.DATA, payload)
         self.answers.applied(self.index, payload, results)
         return codec.decode_result(results[0])
@@ -250,7 +250,9 @@ def test_a_session_comes_back() -> None:
 
 
 def test_an_answer_is_missing() -> None:
-    payload = codec.encode_batch(1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))])
+    payload = codec.encode_batch(
+        1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))], versions.VERSION
+    )
     with breaks("exactly once"):
         Answers().applied(2, payload, [])
 

@@ -9,9 +9,8 @@ import pytest
 from msgspec import Raw
 
 import kvstore
-from kvstore import Client
-from kvstore.protocol import codec, model
-from kvstore.protocol.codec import RawBatchItem
+from kvstore import Client, codec, model, versions
+from kvstore.codec import RawBatchItem
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.server import FakeCluster, FakeStore, Store
 from tests.fakes.storage import MemoryDisk
@@ -32,7 +31,7 @@ class MachineStore:
     def apply(self, session: int, seq: int, acked_below: int, request: model.Mutation) -> model.Result:
         self._log_time_ms += 1
         item = RawBatchItem(session, seq, acked_below, Raw(codec.encode_request(request)))
-        payload = codec.encode_batch(self._log_time_ms, [item])
+        payload = codec.encode_batch(self._log_time_ms, [item], versions.VERSION)
         (result,) = self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload)
         return codec.decode_result(result)
 

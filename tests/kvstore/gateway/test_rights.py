@@ -27,7 +27,6 @@ def test_a_select_that_fails_does_not_bring_the_rights_of_its_database(node: Nod
     assert node.look(block("SELECT 01", "HGETALL other"))[0].startswith(DENIED)
     assert node.run(block("select 01", "DEL other"))[0].startswith(DENIED)
     assert node.run(block("SELECT 1", "DEL other")) == [b"+OK\r\n:0\r\n"]
-    assert node.do(RunCommands(ROOT, (block("SELECT 01", "DEL other"),)), version=5).answers[0].endswith(b":1\r\n")
 
 
 def test_a_small_key_does_not_show_the_members_of_all_large_ones(node: Node) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
@@ -23,15 +22,11 @@ class SilentClient:
 
     def __init__(self) -> None:
         self.sent: list[tuple[RunCommands, float, asyncio.Future[CommandsResult]]] = []
-        self.version = 5
 
     def run_commands(self, request: RunCommands, *, writes: bool, timeout: float) -> asyncio.Future[CommandsResult]:
         future: asyncio.Future[CommandsResult] = asyncio.get_running_loop().create_future()
         self.sent.append((request, timeout, future))
         return future
-
-    async def status(self, *, timeout: float) -> SimpleNamespace:
-        return SimpleNamespace(cluster_version=self.version)
 
 
 def block(name: bytes) -> Block:
@@ -157,21 +152,6 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
                 assert await publishing == [1]
                 await subscribing
                 assert await message == [b"message", b"c", b"hello"]
-
-
-async def test_an_older_cluster_gets_no_transaction_of_which_it_would_run_only_a_part() -> None:
-    client = SilentClient()
-    store = Store(cast(Client, cast(Any, client)), b"", Random(1))
-    both = Block(0, 3, ((b"INCR", b"n"), (b"pfadd", b"seen", b"1")))
-    later = asyncio.get_running_loop().time() + 600
-    answer, _ = await store.ask(both, writes=True, until=later)
-    assert answer.startswith(b"-LOADING PFADD works as soon as all nodes are upgraded")
-    assert not client.sent
-    client.version = 6
-    asking = asyncio.create_task(store.ask(both, writes=True, until=later))
-    await until(lambda: client.sent)
-    client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n:1\r\n",)))
-    assert await asking == (b":1\r\n:1\r\n", 1)
 
 
 async def answer_next(client: SilentClient, reply: bytes) -> None:

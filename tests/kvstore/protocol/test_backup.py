@@ -145,28 +145,13 @@ def test_any_changed_byte_of_the_first_line_is_refused() -> None:
             assert code_of(whole[:at] + bytes([byte]) + whole[at + 1 :]) == "backup_damaged", (at, byte)
 
 
-def test_a_file_of_the_previous_format_can_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the previous format, only the number of records decided where a page of its digest ends."""
-
-    def large(format: int) -> bytes:
-        file = io.BytesIO()
-        writer = BackupWriter(file)
-        writer.header(Header(format, "c", 1, 1, ""))
-        for number in range(9):
-            writer.record(Record(b"%d" % number, bytes(100), 1, 1, 1))
-        writer.leases(())
-        writer.end()
-        return file.getvalue()
-
-    monkeypatch.setattr("kvstore.protocol.backup.DIGEST_BYTES_MAX", 300)
-    new = large(2)
-    with monkeypatch.context() as before:
-        before.setattr("kvstore.protocol.backup.DIGEST_BYTES_MAX", 10**9)
-        old = large(1)
-    assert code_of(old) == code_of(new) == ""
-    assert code_of(new.replace(b"backup 2\n", b"backup 1\n", 1)) == "backup_damaged"
-    ends = [chunk for data in (old, new) for chunk in read_backup(io.BytesIO(data)) if isinstance(chunk, End)]
-    assert ends[0].digest != ends[1].digest
+@pytest.mark.parametrize(("format", "code"), [(1, "backup_format_older"), (2, ""), (3, ""), (4, "")])
+def test_which_earlier_formats_can_be_read(format: int, code: str) -> None:
+    file = io.BytesIO()
+    writer = BackupWriter(file)
+    writer.header(Header(format, "c", 1, 1, ""))
+    writer.end()
+    assert code_of(file.getvalue()) == code
 
 
 def test_a_record_is_hashed_as_the_state_keeps_it() -> None:

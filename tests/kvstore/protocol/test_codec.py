@@ -45,7 +45,7 @@ def test_an_accepted_request_can_also_be_decoded_in_a_batch(depth: int) -> None:
     except Refused:
         assert depth > 8
         return
-    batch = codec.decode_batch(codec.encode_batch(1, [codec.RawBatchItem(0, 0, 0, Raw(encoded))]))
+    batch = codec.decode_batch(codec.encode_batch(1, [codec.RawBatchItem(0, 0, 0, Raw(encoded))], 6))
     assert isinstance(batch.items[0].request, Txn)
 
 

@@ -15,31 +15,14 @@ from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import entry
 
 PUT = model.Put(b"k", b"")
-LEASED = model.Put(b"k", b"", 7)
 
 
-@pytest.mark.parametrize(
-    ("request_", "needed"),
-    [
-        (PUT, 1),
-        (LEASED, 2),
-        (model.GrantLease(5000), 2),
-        (model.Txn(success=(PUT, model.Delete(b"a"))), 1),
-        (model.Txn(success=(PUT,), failure=(model.Txn(failure=(LEASED,)),)), 2),
-        (model.Compact(1), 1),
-    ],
-)
-def test_the_version_that_each_request_needs(request_: model.Mutation, needed: int) -> None:
-    assert versions.needed_by(request_) == needed
-    versions.check(request_, needed)
-    if needed > 1:
-        with pytest.raises(Unavailable) as caught:
-            versions.check(request_, needed - 1)
-        assert caught.value.code == "upgrade_pending"
-
-
-def test_no_request_needs_a_version_above_the_newest() -> None:
-    assert versions.NEWEST_NEED <= versions.VERSION
+def test_a_request_waits_for_the_version_that_it_needs() -> None:
+    versions.check(PUT, versions.OLDEST)
+    versions.check(model.RevokeCertificates("n1", 1), 7)
+    with pytest.raises(Unavailable) as caught:
+        versions.check(model.RevokeCertificates("n1", 1), 6)
+    assert caught.value.code == "upgrade_pending"
 
 
 def test_the_common_version_is_the_lowest_of_all_members() -> None:
@@ -75,17 +58,17 @@ def test_a_raised_version_is_kept_and_never_falls(monkeypatch: pytest.MonkeyPatc
     disk = MemoryDisk()
     machine = Machine(disk.open, "state")
     apply(machine, PUT)
-    assert machine.version == versions.FIRST
+    assert machine.version == versions.UNAGREED
     before = machine.digest()
-    apply(machine, model.RaiseVersion(2))
-    apply(machine, model.RaiseVersion(1))
-    assert machine.version == 2
+    apply(machine, model.RaiseVersion(7))
+    apply(machine, model.RaiseVersion(6))
+    assert machine.version == 7
     assert machine.digest() != before
     machine.close()
-    assert Machine(disk.open, "state").version == 2
+    assert Machine(disk.open, "state").version == 7
     disk.crash()
-    monkeypatch.setattr(versions, "VERSION", 1)
-    with pytest.raises(StartupError, match="is of version 2") as caught:
+    monkeypatch.setattr(versions, "VERSION", 6)
+    with pytest.raises(StartupError, match="is of version 7") as caught:
         Machine(disk.open, "state")
     assert caught.value.code == "data_format_newer"
 
@@ -97,9 +80,22 @@ def test_an_entry_of_an_unknown_version_does_not_change_the_version() -> None:
     with pytest.raises(StartupError, match=f"entry 2 is of version {versions.VERSION + 1}") as caught:
         apply(machine, model.RaiseVersion(versions.VERSION + 1))
     assert caught.value.code == "data_format_newer"
-    assert (machine.version, machine.applied_index) == (versions.FIRST, 1)
+    assert (machine.version, machine.applied_index) == (versions.UNAGREED, 1)
     machine.close()
-    assert Machine(disk.open, "state").version == versions.FIRST
+    assert Machine(disk.open, "state").version == versions.UNAGREED
+
+
+@pytest.mark.parametrize("differs", [model.Delete(b"", b""), model.RunCommands(b"redis/", ())])
+def test_an_early_entry_is_applied_only_if_its_result_is_surely_the_same(
+    monkeypatch: pytest.MonkeyPatch, differs: model.Mutation
+) -> None:
+    """The first rules deleted any number of records. To refuse that now would bring them back, on this node only."""
+    monkeypatch.setattr(model, "REPLACED_MAX", 1)
+    machine = Machine(MemoryDisk().open, "state")
+    machine.apply(1, 1, DATA, entry(1, [PUT, model.Put(b"l", b"")], versions.UNAGREED))
+    with pytest.raises(StartupError, match="entry 2 of the log is from before version 6") as caught:
+        machine.apply(2, 1, DATA, entry(1, [differs], versions.UNAGREED))
+    assert (caught.value.code, machine.revision) == ("data_format_older", 2)
 
 
 def test_an_entry_contains_its_version() -> None:

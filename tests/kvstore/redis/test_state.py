@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.protocol import codec, limits, model, versions
-from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
+from kvstore import codec, limits, model
+from kvstore.errors import Refused
+from kvstore.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.registry import COMMANDS
@@ -292,18 +292,8 @@ def test_scripts_without_keys_need_no_right() -> None:
     assert reply.startswith(answers.REFUSED + b"NOPERM")
 
 
-def test_an_entry_of_an_older_version_does_not_know_newer_commands() -> None:
-    """Replicas with the older program have answered so, and have changed nothing."""
-    node, request = Node(), RunCommands(ROOT, (block("setbit a 1 1", "EXISTS a"),))
-    assert node.do(request, version=5).answers == (
-        b"-ERR unknown command 'setbit', with args beginning with: 'a' '1' '1' \r\n:0\r\n",
-    )
-    assert versions.needed_by(request) == 6
-    assert node.do(request, version=6).answers == (b":0\r\n:1\r\n",)
-
-
 def test_each_new_command_has_a_version() -> None:
-    assert len(COMMANDS.keys() - versions.commands_after(5)) == 172, "add the command to kvstore/protocol/versions.py"
+    assert len(COMMANDS) == 193, "a new command needs a new version: see kvstore/versions.py"
 
 
 @pytest.mark.parametrize(
@@ -335,12 +325,4 @@ def test_an_access_key_for_some_redis_keys_cannot_forge_their_records() -> None:
     for request in (put, model.Txn(failure=(put,)), RunCommands(b"redis/0/user:", (block("SET a 1"),))):
         assert node.do(request).code == "access_denied"
     node.apply(Put(b"own/1", b""), RunCommands(ROOT, (block("SET user:2 1"),)))
-    node.do(put, version=5)
-    assert node.machine.revision == 3
-
-
-def test_version_5_copies_a_forged_empty_key_as_it_always_did() -> None:
-    node = Node()
-    node.apply(Put(ROOT + b"0/a", b"\x92\x02\x80"))
-    node.do(RunCommands(ROOT, (block("COPY a a DB 1"),)), version=5)
-    assert node.keys() == [ROOT + b"1/a"]
+    assert node.machine.revision == 2

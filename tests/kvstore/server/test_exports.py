@@ -14,7 +14,8 @@ from typing import Any, cast
 import pytest
 
 import kvstore
-from kvstore import Client, Put, Refused, Unavailable
+from kvstore import Client, Put, Refused, Unavailable, codec, model
+from kvstore.backup import Records, read_backup
 from kvstore.client.backup import _ATTEMPTS_MAX, back_up
 from kvstore.protocol import codec, model
 from kvstore.protocol.backup import End, Header, Records, read_backup
@@ -183,12 +184,6 @@ class Nodes:
             raise error
         return ExportPage(7, 1, 0, (Record(b"%d" % page, address.encode(), 1, 1, 1),), page == 0)
 
-    async def range(self, **_: object) -> model.RangeResult:
-        return model.RangeResult(8, (), 1)
-
-    async def scan(self, **_: object) -> AsyncIterator[Record]:
-        yield Record(b"k", b"scanned", 1, 1, 1)
-
     async def leases(self) -> AsyncIterator[int]:
         yield 1
 
@@ -225,15 +220,3 @@ async def test_a_backup_fails_when_no_node_can_provide_it() -> None:
     with pytest.raises(Unavailable, match="it is gone"):
         await nodes.back_up()
     assert [address for address, _ in nodes.asked] == ["n2:2", "n3:2", "", "n2:2", "n3:2", ""][:_ATTEMPTS_MAX]
-
-
-async def test_a_node_of_an_earlier_version_is_backed_up_with_a_scan() -> None:
-    """Such a node does not know exports, and refuses the request as an invalid read."""
-    nodes = Nodes(lambda _address, _page: Refused("no read", code="invalid_request"))
-    file = await nodes.back_up()
-    assert values_in(file) == {b"scanned"}
-    file.seek(0)
-    header, *_, end = read_backup(file)
-    assert isinstance(header, Header)
-    assert isinstance(end, End)
-    assert (header.revision, end.records) == (8, 1)

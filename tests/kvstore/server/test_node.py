@@ -412,7 +412,7 @@ async def test_a_claimed_directory_without_its_log_is_refused(tmp_path: Path, le
     assert not raft.started
 
 
-async def test_one_flipped_bit_in_meta_is_damage_and_an_older_meta_is_read(tmp_path: Path) -> None:
+async def test_one_flipped_bit_in_meta_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     directory = DataDirectory(SystemFiles(), str(path))
     directory.claim(Meta.of("n1", "x", ("parent",), ("a", "b")))
@@ -425,8 +425,6 @@ async def test_one_flipped_bit_in_meta_is_damage_and_an_older_meta_is_read(tmp_p
         with pytest.raises(StartupError) as refused:
             directory.meta()
         assert refused.value.code in ("state_damaged", "data_format_newer"), flipped
-    (path / "META").write_bytes(b'{"format":1,"name":"n1","cluster_id":"x"}')
-    assert directory.meta().cluster_id == "x"
     directory.close()
 
 
@@ -438,12 +436,13 @@ async def test_insecure_allows_any_address_with_a_warning(tmp_path: Path) -> Non
     assert log.names() == ["insecure_listener"]
 
 
-def test_a_directory_of_a_newer_format_or_with_a_damaged_meta_is_refused(tmp_path: Path) -> None:
+def test_a_directory_of_another_format_or_with_a_damaged_meta_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     for content, code in (
         (b'{"format":4,"name":"n1","cluster_id":"x","more":1}', "data_format_newer"),
         (b'{"format":2,"name":"n1","cluster_id":"x"}', "state_damaged"),
         (b'{"format":2,"name":"n1","cluster_id":"y","checksum":"3f16bd10"}', "state_damaged"),
+        (b'{"format":1,"name":"n1","cluster_id":"x"}', "data_format_older"),
         (b'{"format":1', "state_damaged"),
         (b'{"format":1,"name":7,"cluster_id":"x"}', "state_damaged"),
     ):

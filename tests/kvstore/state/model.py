@@ -112,8 +112,6 @@ class Model:
         self.index = 0
         self.sessions: dict[int, ModelSession] = {}
         self.leases: dict[int, ModelLease] = {}
-        self._version = versions.VERSION
-        self._written = 0  # records written so far by the present transaction
 
     @property
     def revision(self) -> int:
@@ -125,9 +123,8 @@ class Model:
 
     # --- entries ----------------------------------------------------------------------------------------------------
 
-    def apply(self, log_time_ms: int, calls: Iterable[Call | Any], version: int = versions.VERSION) -> list[Any]:
+    def apply(self, log_time_ms: int, calls: Iterable[Call | Any]) -> list[Any]:
         self.index += 1
-        self._version = version
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
         return [
             self._call(position, call if isinstance(call, Call) else Call(call)) for position, call in enumerate(calls)
@@ -224,7 +221,6 @@ class Model:
 
     def operate(self, request: Any, write: bool = True) -> Any:
         before, state = self.now, dict(self.now)
-        self._written = 0
         try:
             if isinstance(request, Txn):
                 writes_of(request)
@@ -243,7 +239,7 @@ class Model:
         if isinstance(request, Put):
             old = state.get(request.key)
             if request.lease:
-                self._check_lease(before, state, old, request.lease)
+                self._check_lease(state, old, request.lease)
             self._set(state, request.key, request.value, request.lease)
             return PutResult(next_revision, old if request.prev else None)
         if isinstance(request, Add):
@@ -262,7 +258,6 @@ class Model:
             doomed = [state[key] for key in sorted(state) if in_range(key, request.start, request.end)]
             for record in doomed:
                 del state[record.key]
-            self._written += len(doomed)
             revision = self.revision + (state != before)
             return DeleteResult(revision, len(doomed), tuple(doomed) if request.prev else ())
         if isinstance(request, Range):
@@ -277,20 +272,16 @@ class Model:
                 raise Refused("", code=refusal.code, operation=(position, *refusal.operation)) from None
         return TxnResult(self.revision + (state != before), succeeded, tuple(results))
 
-    def _check_lease(self, before: State, state: State, old: Record | None, lease: int) -> None:
+    def _check_lease(self, state: State, old: Record | None, lease: int) -> None:
         if lease not in self.leases:
             raise Refused("", code="lease_not_found")
-        if self._version < 3:
-            under = sum(record.lease == lease for record in before.values()) + self._written
-        elif old is not None and old.lease == lease:
+        if old is not None and old.lease == lease:
             return
-        else:
-            under = sum(record.lease == lease for record in state.values())
+        under = sum(record.lease == lease for record in state.values())
         if under >= model.LEASE_KEYS_MAX:
             raise Refused("", code="lease_full")
 
     def _set(self, state: State, key: bytes, value: bytes, lease: int) -> None:
-        self._written += 1
         revision, old = self.revision + 1, state.get(key)
         if old is None:
             state[key] = Record(key, value, revision, revision, 1, lease)

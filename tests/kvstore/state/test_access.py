@@ -344,7 +344,7 @@ def test_a_lease_cannot_be_revoked_without_the_right_to_write_its_records() -> N
 def test_requests_of_a_leader_that_does_not_know_the_keys_yet_are_sent_back() -> None:
     setup = Setup()
     setup.sent(SetAccess(ANYBODY, True, admin=True), setup.ops)
-    [answer] = setup.apply(Put(b"order/1", b""), version=versions.WITH_ACCESS - 1)
+    [answer] = setup.apply(Put(b"order/1", b""), version=versions.UNAGREED)
     assert answer.code == "overloaded"
     assert setup.machine.revision == 0
 

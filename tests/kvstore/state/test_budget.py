@@ -7,13 +7,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.protocol import model, versions
-from kvstore.protocol.model import (
+from kvstore import model
+from kvstore.model import (
     Add,
     Compare,
     Delete,
     DoneResult,
-    ErrorResult,
     ExpireLeases,
     GrantLease,
     KeepLease,
@@ -21,7 +20,6 @@ from kvstore.protocol.model import (
     Put,
     Range,
     RangeResult,
-    Record,
     Relation,
     RevokeLease,
     SortBy,
@@ -35,7 +33,6 @@ from kvstore.state.machine import SENT_BACK_PER_ENTRY_MAX
 from tests.kvstore.state.model import Call, aspect, code_of
 from tests.kvstore.state.node import StateNode
 
-BEFORE = 2
 ALL = (b"", b"")
 TTL_MS = 10_000
 
@@ -107,34 +104,6 @@ def test_a_read_has_one_budget(store: Store, limits: Any, kind: str) -> None:
     assert code_of(store.read(request)) == "", "the next read has its own budget"
 
 
-@pytest.mark.parametrize("kind", TOGETHER)
-def test_up_to_version_2_each_operation_has_its_own_budget(store: Store, limits: Any, kind: str) -> None:
-    """An entry that was applied by the old rule must give the same result when the log is applied again."""
-    request, _ = TOGETHER[kind]
-    limits(SCANNED_MAX=10, SCANNED_BYTES_MAX=1, REPLACED_MAX=1, REPLACED_BYTES_MAX=1)
-    assert code_of(store.do(request)) == "range_too_large"
-    assert code_of(store.do(request, version=BEFORE)) == ""
-
-
-def test_the_error_texts_of_version_2_never_change(store: Store, limits: Any) -> None:
-    """The texts are in the answers that sessions keep, and so they are part of the state."""
-    limits(SCANNED_MAX=9)
-    for request in (Delete(*ALL), SORTED, Txn((FEW,))):
-        assert store.do(request, version=BEFORE) == ErrorResult(
-            "range_too_large", "there are more than 9 records in this range; do it in parts"
-        )
-    # The choice between two possible refusals is also part of it.
-    limits(RESULT_BYTES_MAX=1)
-    assert code_of(store.do(Delete(*ALL, prev=True), version=BEFORE)) == "range_too_large"
-    assert store.do(COUNT, version=BEFORE) == store.do(Txn((), (COUNT,)), version=BEFORE).results[0]
-    assert store.do(COUNT, version=BEFORE) == RangeResult(1, (Record(b"8", b"", 0, 0, 0),), 9, True)
-    store.do(GrantLease(TTL_MS, 1))
-    limits(LEASE_KEYS_MAX=0)
-    assert store.do(Put(b"a", b"", 1), version=BEFORE) == ErrorResult(
-        "lease_full", "lease 1 would have more than 0 records; use another one"
-    )
-
-
 # --- single ranges ----------------------------------------------------------------------------------------------------
 
 
@@ -154,7 +123,6 @@ def test_a_page_ends_when_the_budget_is_used_up(store: Store, limits: Any, limit
     rest = store.read(Range(b"3\0", b"", keys_only=True, reverse=True))
     assert ([record.key for record in rest.records], rest.more) == ([b"9", b"8", b"7", b"6"], True)
     assert code_of(store.txn(PAGE)) == "range_too_large"
-    assert len(store.do(PAGE, version=BEFORE).records) == 10
 
 
 def test_a_transaction_looks_ahead_once(store: Store, limits: Any) -> None:
@@ -162,13 +130,11 @@ def test_a_transaction_looks_ahead_once(store: Store, limits: Any) -> None:
     page = Range(b"0", b"", limit=2)
     assert store.read(page).count == 6
     assert [result.count for result in store.txn(page, page, Range(b"0", b"", limit=9)).results] == [6, 3, 10]
-    assert [result.count for result in store.do(Txn((), (page, page)), version=BEFORE).results] == [6, 6]
 
 
 def test_a_transaction_looks_ahead_over_a_limited_number_of_bytes(store: Store, limits: Any) -> None:
     limits(COUNT_AHEAD_BYTES_MAX=250)
     assert store.read(Range(*ALL, limit=2)).count == 5
-    assert store.do(Range(*ALL, limit=2), version=BEFORE).count == 10
 
 
 def test_counting_ahead_does_not_lead_to_a_refusal(store: Store, limits: Any) -> None:
@@ -192,8 +158,6 @@ def test_the_size_of_a_deletion_is_bounded(store: Store, limits: Any, name: str,
         assert "delete smaller ranges" in refused.message
         assert store.machine.revision == 1
     assert store.do(Delete(b"0", b"5")).deleted == 5
-    limits(**{name: needed - 2})
-    assert store.do(Delete(b"5", b""), version=BEFORE).deleted == 5
 
 
 def test_replaced_large_records_count_in_every_operation(store: Store, limits: Any) -> None:
@@ -221,7 +185,6 @@ def test_large_records_that_are_read_count_in_every_operation(store: Store, limi
     limits(SCANNED_BYTES_MAX=4 * (LARGE_BYTES + 2))
     assert code_of(store.txn(*reads, *small, compare=compares)) == ""
     limits(SCANNED_BYTES_MAX=1)
-    assert code_of(store.do(Txn(compares, reads), version=BEFORE)) == ""
     assert store.read(Range(b"l0")).count == 1
 
 
@@ -305,12 +268,6 @@ def test_a_refused_expiry_forgets_no_lease(store: Store, limits: Any) -> None:
     assert store.apply(ExpireLeases(), at_ms=10**6)[0].count == 2
 
 
-def test_up_to_version_2_an_entry_has_no_budget(store: Store, limits: Any) -> None:
-    limits(SCANNED_MAX=10, REPLACED_MAX=1)
-    answers = store.apply(COUNT, COUNT, Delete(*ALL), Put(b"a", b""), version=BEFORE)
-    assert [code_of(answer) for answer in answers] == ["", "", "", ""]
-
-
 def test_one_entry_ends_leases_until_its_budget_is_used_up(store: Store, limits: Any) -> None:
     for lease in (1, 2, 3):
         store.apply(GrantLease(TTL_MS, lease), Put(b"under/%d" % lease, b"", lease))
@@ -354,7 +311,6 @@ def test_ranges_at_older_revisions_use_up_more_of_the_budget(store: Store, limit
     assert code_of(store.txn(*[past] * 16)) == ""
     assert code_of(store.txn(*[past] * 17)) == "range_too_large"
     assert code_of(store.read(Txn((), (past,) * 17))) == "range_too_large"
-    assert code_of(store.do(Txn((), (past,) * 17), version=BEFORE)) == ""
     assert code_of(store.txn(*[Range(b"x", revision=1)] * 17)) == ""
     limits(SCANNED_MAX=1)
     assert store.read(past) == RangeResult(2, (), 0)
@@ -384,10 +340,9 @@ def test_a_sorted_range_returns_the_first_records_in_that_order(limits: Any, see
             if size_bytes > 3000 and expected:
                 break
             expected.append(record.key)
-        for version in (BEFORE, versions.VERSION):
-            result = store.do(request, version=version)
-            assert [record.key for record in result.records] == expected
-            assert (result.count, result.more) == (len(records), len(expected) < len(records))
+        result = store.do(request)
+        assert [record.key for record in result.records] == expected
+        assert (result.count, result.more) == (len(records), len(expected) < len(records))
         assert store.read(request) == result
 
 

@@ -11,14 +11,14 @@ from unittest.mock import patch
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
-from kvstore.protocol import codec, model, versions
-from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
+from kvstore import codec, model
+from kvstore.errors import Refused
+from kvstore.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
 from kvstore.state import mvcc, txn
 from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
-from tests.kvstore.state.model import bare, code_of, decoded, entry, in_range
+from tests.state_model import code_of, decoded, entry, in_range
 
 LARGE_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]
@@ -187,19 +187,3 @@ def test_every_replica_refuses_the_same_requests_beyond_their_budget(
     found = codec.decode_result(steady.read(Range(b"", b"")))
     assert isinstance(found, model.RangeResult)
     assert {record.key: len(record.key) + HEADER_BYTES + len(record.value) for record in found.records} == now
-
-
-@settings(max_examples=100, deadline=None)
-@given(limits, st.lists(requests | filling, min_size=1, max_size=6))
-def test_old_entries_keep_the_old_budget(limits: dict[str, int], calls: list[Txn]) -> None:
-    """In such entries only `SCANNED_MAX` counts, for each operation. A large one means that nothing is refused."""
-    machine, ample = Machine(MemoryDisk().open, "state"), Machine(MemoryDisk().open, "state")
-    for each in (machine, ample):
-        each.apply(1, 1, DATA, entry(1, [FILLING]))
-    payload = entry(2, calls, versions.WITH_BUDGETS - 1)
-    with small({**limits, "SCANNED_MAX": len(KEYS)}):
-        results = machine.apply(2, 1, DATA, payload)
-    assert [bare(answer) for answer in decoded(results)] == [
-        bare(answer) for answer in decoded(ample.apply(2, 1, DATA, payload))
-    ]
-    assert machine.digest() == ample.digest()

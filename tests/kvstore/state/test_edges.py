@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from kvstore.protocol import model, versions
-from kvstore.protocol.backup import RecordsHash
-from kvstore.protocol.counter import combine
-from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import (
+from kvstore import model
+from kvstore.backup import RecordsHash
+from kvstore.counter import combine
+from kvstore.errors import Refused
+from kvstore.model import (
     INT64_MAX,
     INT64_MIN,
     AccessKey,
@@ -150,10 +150,6 @@ def test_a_lease_knows_its_room_after_each_kind_of_change(restarts: bool, monkey
     new = [Put(key, b"", LEASE) for key in (b"d", b"e")]
     assert [code(one) for one in filled(LEASE).apply(leave, *new)] == ["", "", "lease_full"]
     assert filled(LEASE).do(txn(leave, *new)).operation == (2,)
-    # Older entries count a replaced record as a new one.
-    for request in (shrink, txn(shrink)):
-        for version, expected in ((versions.WITH_BUDGETS - 1, "lease_full"), (versions.WITH_BUDGETS, "")):
-            assert code(filled(LEASE).do(request, version=version)) == expected
 
 
 def test_the_end_of_a_lease_uses_the_budget_of_its_entry(monkeypatch: pytest.MonkeyPatch) -> None:

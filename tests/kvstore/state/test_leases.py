@@ -116,9 +116,8 @@ def test_the_number_of_records_under_a_lease_is_bounded(node: StateNode, monkeyp
     assert node.keys() == [b"a"]
     assert code_of(node.do(Put(b"b", b"1", 1))) == ""
     assert code_of(node.do(Put(b"c", b"1", 1))) == "lease_full"
-    for version in (2, 3):
-        in_a_txn = node.do(Txn((), (Put(b"d", b"1"), Put(b"c", b"1", 1))), version=version)
-        assert (code_of(in_a_txn), in_a_txn.operation) == ("lease_full", (1,))
+    in_a_txn = node.do(Txn((), (Put(b"d", b"1"), Put(b"c", b"1", 1))))
+    assert (code_of(in_a_txn), in_a_txn.operation) == ("lease_full", (1,))
 
 
 def test_a_lease_that_is_granted_again_in_the_same_entry_has_no_more_room(
@@ -139,9 +138,6 @@ def test_the_records_of_a_full_lease_can_be_replaced(node: StateNode, monkeypatc
     room_by_move = Txn((), (Put(b"b", b"", 2), Put(b"d", b"", 1)))
     room_by_range = Txn((), (Delete(b"c", b"z"), Put(b"a", b"", 1), Put(b"b", b"", 1)))
     room_too_late = Txn((), (Put(b"e", b"", 1), Delete(b"a")))
-    for request in (again, in_place, room_by_delete, room_by_move, room_too_late):
-        # A node that applies the old log now must refuse it, like the nodes that applied it then.
-        assert code_of(node.do(request, version=2)) == "lease_full"
     for request, keys in (
         (again, (b"a", b"b")),
         (in_place, (b"a", b"b")),
@@ -161,7 +157,6 @@ def test_records_without_a_lease_do_not_use_up_the_room_of_a_lease(
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 30)
     node.apply(GrantLease(TTL_MS, 1), Txn((), tuple(Put(b"%d" % number, b"", 1) for number in range(6))))
     elsewhere = tuple(Put(b"x%d" % number, b"") for number in range(30))
-    assert code_of(node.do(Txn((), (*elsewhere, Put(b"0", b"", 1))), version=2)) == "lease_full"
     assert code_of(node.do(Txn((), (*elsewhere, Put(b"0", b"", 1))))) == ""
     assert code_of(node.do(Txn((), (*elsewhere, Put(b"new", b"", 1))))) == ""
     assert node.read(DescribeLease(1)).key_count == 7
@@ -204,19 +199,6 @@ def test_a_record_that_grows_by_an_addition_counts(node: StateNode, monkeypatch:
     node.restart()
     node.do(Add(b"n", -1))
     assert code_of(node.do(Put(b"b", b"1", 1))) == ""
-
-
-def test_a_lease_from_an_earlier_version_may_be_larger_than_the_limit(
-    node: StateNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(model, "LEASE_BYTES_MAX", 2000)
-    node.do(GrantLease(TTL_MS, 1))
-    for number in range(5):
-        assert code_of(node.do(Put(b"%d" % number, bytes(1000), 1), version=2)) == ""
-    assert code_of(node.do(Put(b"0", bytes(1001), 1))) == "lease_full"
-    assert code_of(node.do(Put(b"0", bytes(1000), 1))) == ""
-    assert code_of(node.do(Put(b"0", b"", 1))) == ""
-    assert node.do(RevokeLease(1)).count == 5
 
 
 def test_a_refused_write_is_not_counted_under_its_lease(node: StateNode) -> None:

@@ -22,8 +22,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from kvstore.protocol import codec, model, versions
-from kvstore.protocol.model import (
+from kvstore import codec, model
+from kvstore.model import (
     INT64_MAX,
     INT64_MIN,
     Add,
@@ -105,7 +105,6 @@ lease_requests = (
     | st.just(ExpireLeases())
 )
 leasing = transactions(st.builds(Put, keys, values, leases) | deletes)
-entry_versions = st.sampled_from([versions.WITH_BUDGETS - 1, versions.VERSION])
 steps_ms = st.sampled_from([-1000, 0, 1, 20_000, 61_000])
 
 RETENTION = mvcc.Retention(batches=64)  # a period has 4 batches
@@ -151,12 +150,12 @@ class Replica(RuleBasedStateMachine):
     def open_sessions(self, count: int) -> None:
         self.enter(0, [OpenSession()] * count)
 
-    def enter(self, step_ms: int, calls: list[Any], version: int = versions.VERSION) -> list[Any]:
+    def enter(self, step_ms: int, calls: list[Any]) -> list[Any]:
         log_time_ms = max(0, self.model.log_time_ms + step_ms)
-        payload = entry(log_time_ms, calls, version)
+        payload = entry(log_time_ms, calls)
         results = self.machine.apply(self.machine.applied_index + 1, 3, DATA, payload)
         answers = decoded(results)
-        expected = self.model.apply(log_time_ms, calls, version)
+        expected = self.model.apply(log_time_ms, calls)
         assert [bare(answer) for answer in answers] == [bare(answer) for answer in expected]
         self.entries.append((DATA, payload, results, self.machine.digest()))
         for call, answer in zip(calls, answers, strict=True):
@@ -168,16 +167,15 @@ class Replica(RuleBasedStateMachine):
     @rule(
         step_ms=steps_ms,
         requests=st.lists(operations, min_size=1, max_size=6),
-        version=entry_versions,
         data=st.data(),
     )
-    def apply(self, step_ms: int, requests: list[Any], version: int, data: st.DataObject) -> None:
+    def apply(self, step_ms: int, requests: list[Any], data: st.DataObject) -> None:
         calls: list[Any] = []
         for request in requests:
             session = data.draw(st.sampled_from([0, *self.session_ids[-3:], 12345]))
             seq = data.draw(st.integers(0, 8))
             calls.append(Call(request, session, seq, data.draw(st.integers(0, max(seq, 1)))))
-        self.enter(step_ms, calls, version)
+        self.enter(step_ms, calls)
 
     @rule(
         step_ms=steps_ms,
@@ -196,10 +194,9 @@ class Replica(RuleBasedStateMachine):
     @rule(
         step_ms=steps_ms,
         requests=st.lists(lease_requests | puts | deletes | adds | leasing, min_size=1, max_size=8),
-        version=entry_versions,
     )
-    def change_leases(self, step_ms: int, requests: list[Any], version: int) -> None:
-        self.enter(step_ms, requests, version)
+    def change_leases(self, step_ms: int, requests: list[Any]) -> None:
+        self.enter(step_ms, requests)
 
     @rule(lease=leases, with_keys=st.booleans(), step_ms=steps_ms)
     def read_a_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
