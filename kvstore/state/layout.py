@@ -135,7 +135,7 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The position of the state in the log. It is written with every entry.
 
     `outcomes_from` is the first log index whose `o` is needed to rebuild the sessions. `records_bytes` is the size of
-    all current records with their keys. A state without it is too old, and is refused.
+    all current records with their keys. It is -1 in a new or restored state, until they are counted.
     """
 
     format: int

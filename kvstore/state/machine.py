@@ -756,8 +756,6 @@ def _read_position(storage: Storage, path: str) -> tuple[Position, bytes, list[E
             )
         position = layout.decode_position(encoded)
         check_format(position.format)
-        if position.records_bytes < 0:
-            raise versions.too_old(f"the state in {path}")
         stored_epochs = storage.get(M_EPOCHS)
         epochs = [] if stored_epochs is None else layout.decode_epochs(stored_epochs)
     except (msgspec.DecodeError, ValueError) as error:

@@ -155,6 +155,8 @@ class Records:
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
         self._batches: dict[bytes, _IndexedBatch] = {}
         self.records_bytes = position.records_bytes
+        if self.records_bytes < 0:
+            self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
 
     @property
     def history_bytes(self) -> int:

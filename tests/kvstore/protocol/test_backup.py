@@ -501,10 +501,8 @@ def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pyte
         machine = Machine(disk.open, "/data/state/state-0")
         return machine.version, machine.digest()
 
-    leased, plain = written(), written(records=1, leases=0)
-    assert state_of(leased, 2) == state_of(leased, 3)
-    assert state_of(plain, 1) == state_of(plain, 3)
-    assert (state_of(leased, 3)[0], state_of(plain, 3)[0]) == (2, 1)
+    assert state_of(written(), 6) == state_of(written(), 7)
+    assert state_of(written(), 7)[0] == versions.OLDEST
 
 
 def contents(path: Path) -> dict[str, bytes]:
