@@ -14,10 +14,9 @@ from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.backup import FORMAT, BackupWriter, Header, SavedLease
-from kvstore.errors import Refused, Unavailable
-from kvstore.installed import version
-from kvstore.model import (
+from kvstore.protocol.backup import FORMAT, BackupWriter, Header, SavedLease
+from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.model import (
     LEASE_TTL_MS_MIN,
     AccessKey,
     BackupResult,

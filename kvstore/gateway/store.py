@@ -23,7 +23,6 @@ from functools import partial
 from random import Random
 
 from kvstore.client.client import Client
-from kvstore.protocol import versions
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers

@@ -24,8 +24,8 @@ entry's own version. The words of a refusal are such a decision, because session
 
 from __future__ import annotations
 
-from kvstore import model
-from kvstore.errors import StartupError, Unavailable
+from kvstore.protocol import model
+from kvstore.protocol.errors import StartupError, Unavailable
 
 VERSION = 7
 OLDEST = 6

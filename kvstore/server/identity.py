@@ -14,11 +14,11 @@ from collections.abc import Callable
 import google_crc32c
 import msgspec
 
-from kvstore import addresses, versions
-from kvstore.addresses import split_address
-from kvstore.errors import StartupError
-from kvstore.limits import is_node_name
-from kvstore.model import Member
+from kvstore.protocol import addresses, versions
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.model import Member
 from kvstore.raft.birth import is_founded_with
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
 from kvstore.raft.state_directory import StateDirectory

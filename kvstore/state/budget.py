@@ -28,8 +28,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from kvstore import model, work
-from kvstore.errors import Refused, Unavailable
+from kvstore import work
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.work import TooMuchWork, Work
 
 Pairs = Iterator[tuple[bytes, bytes]]

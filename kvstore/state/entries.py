@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore import codec, model, versions
-from kvstore.errors import InternalError, Refused, StartupError
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import InternalError, Refused, StartupError
 from kvstore.state.sessions import POSITION_BITS
 from kvstore.work import pace
 

@@ -14,10 +14,10 @@ revoke a lease of another one.
 
 from __future__ import annotations
 
-from kvstore import versions
-from kvstore.backup import SavedLease
-from kvstore.model import RESTORED_AHEAD, AccessKey, Record
-from kvstore.packing import pack
+from kvstore.protocol import versions
+from kvstore.protocol.backup import SavedLease
+from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record
+from kvstore.protocol.packing import pack
 from kvstore.state import layout
 from kvstore.state.access import Access
 from kvstore.state.layout import (

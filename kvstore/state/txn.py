@@ -23,11 +23,11 @@ from collections.abc import Callable
 from itertools import chain
 from typing import NamedTuple
 
-from kvstore import codec, model
-from kvstore.backup import RecordsHash
-from kvstore.counter import parse_number, sum_after
-from kvstore.errors import Refused, Unavailable
-from kvstore.model import (
+from kvstore.protocol import codec, model
+from kvstore.protocol.backup import RecordsHash
+from kvstore.protocol.counter import parse_number, sum_after
+from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.model import (
     Add,
     AddResult,
     Compare,

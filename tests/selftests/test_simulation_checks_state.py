@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec import Raw
 
-from kvstore import codec, model, versions
-from kvstore.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
-from kvstore.model import Member
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
+from kvstore.protocol.model import Member
 from kvstore.raft.changes import Changes
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.members import Configuration

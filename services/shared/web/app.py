@@ -54,7 +54,6 @@ from services.shared.web.metrics import Metrics
 from services.shared.web.openapi import encoded_document
 
 READY_TIMEOUT_S: Final = 1.0  # if the store needs longer than this, the service is not ready
-VERSION_NEEDED: Final = 2  # the first cluster version with leases. A new cluster reaches it after a moment
 READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that the store has a quorum
 # Anybody may ask whether a service is ready, as often as they like. So the store is asked at most once in this time.
 READY_AGE_S: Final = 0.5
@@ -236,8 +235,6 @@ class Health:
             # `kvstore status` would show a healthy cluster: only this process knows that it is the wrong one.
             advice = error.message if error.code == "wrong_cluster" else "`kvstore status` shows its nodes"
             return Problem("store_unavailable", f"The store does not answer this process now ({error.code}); {advice}")
-        if status.cluster_version < VERSION_NEEDED:
-            return Problem("store_unavailable", "This service needs a newer version of the store: upgrade the store")
         if status.alarms and needs_writes:
             return full_store(
                 "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "

@@ -9,8 +9,9 @@ import pytest
 from msgspec import Raw
 
 import kvstore
-from kvstore import Client, codec, model, versions
-from kvstore.codec import RawBatchItem
+from kvstore import Client
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.codec import RawBatchItem
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.server import FakeCluster, FakeStore, Store
 from tests.fakes.storage import MemoryDisk

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore import codec, limits, model
-from kvstore.errors import Refused
-from kvstore.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.registry import COMMANDS
@@ -293,7 +293,7 @@ def test_scripts_without_keys_need_no_right() -> None:
 
 
 def test_each_new_command_has_a_version() -> None:
-    assert len(COMMANDS) == 193, "a new command needs a new version: see kvstore/versions.py"
+    assert len(COMMANDS) == 193, "a new command needs a new version: see kvstore/protocol/versions.py"
 
 
 @pytest.mark.parametrize(

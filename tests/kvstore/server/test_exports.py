@@ -14,11 +14,10 @@ from typing import Any, cast
 import pytest
 
 import kvstore
-from kvstore import Client, Put, Refused, Unavailable, codec, model
-from kvstore.backup import Records, read_backup
+from kvstore import Client, Put, Refused, Unavailable
 from kvstore.client.backup import _ATTEMPTS_MAX, back_up
 from kvstore.protocol import codec, model
-from kvstore.protocol.backup import End, Header, Records, read_backup
+from kvstore.protocol.backup import Records, read_backup
 from kvstore.protocol.errors import error_for
 from kvstore.protocol.model import ErrorResult, ExportPage, Member, Record
 from kvstore.server.exports import EXPORTS_MAX, IDLE_S, Exports

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvstore import model
-from kvstore.model import (
+from kvstore.protocol import model
+from kvstore.protocol.model import (
     Add,
     Compare,
     Delete,

@@ -11,14 +11,14 @@ from unittest.mock import patch
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
-from kvstore import codec, model
-from kvstore.errors import Refused
-from kvstore.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
 from kvstore.state import mvcc, txn
 from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
-from tests.state_model import code_of, decoded, entry, in_range
+from tests.kvstore.state.model import code_of, decoded, entry, in_range
 
 LARGE_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]

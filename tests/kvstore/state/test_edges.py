@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from kvstore import model
-from kvstore.backup import RecordsHash
-from kvstore.counter import combine
-from kvstore.errors import Refused
-from kvstore.model import (
+from kvstore.protocol import model
+from kvstore.protocol.backup import RecordsHash
+from kvstore.protocol.counter import combine
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
     AccessKey,

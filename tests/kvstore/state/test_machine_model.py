@@ -22,8 +22,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from kvstore import codec, model
-from kvstore.model import (
+from kvstore.protocol import codec, model
+from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
     Add,
