@@ -1,4 +1,4 @@
-"""SUBSCRIBE and its like, PUBLISH and PUBSUB.
+"""Carries published messages to the subscribers of this gateway.
 
 A message is a change of a record of the store, and each gateway watches these records while it has subscribers. So a
 message reaches the subscribers of all gateways once and in order, also while the leader changes. A message that a
@@ -16,37 +16,44 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
-from kvstore.gateway.handlers import handler
-from kvstore.gateway.matching import CHANNEL_BYTES_MAX, check_patterns, fitting, weight_of
-from kvstore.gateway.requests import Command
+from kvstore.gateway.matching import CHANNEL_BYTES_MAX, check_patterns, weight_of
 from kvstore.gateway.store import Store
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.redis.database import MESSAGES
-from kvstore.redis.errors import CommandError, wrong_count
+from kvstore.redis.errors import CommandError
 from kvstore.redis.patterns import pattern
 from kvstore.shares import Caller, Usage
-
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
 
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 _RETRY_S = 0.1
-# If the store has confirmed that a client may read messages, the gateway does not ask again for this time. So
-# subscriptions that the client has sent together begin at the same moment.
-_MAY_SUBSCRIBE_S = 1.0
 # Each message is tried on all patterns. This is the sum of their weights: `user:7:*` has 1, and `*:expired` has 9.
 PATTERNS_WEIGHT_MAX = 50_000
 # After matching for this time, the gateway does other work.
 _SLICE_S = 0.005
 # The memory of a subscription without its name. A compiled pattern takes up to 32 bytes for each of its own.
 _SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
-# One command runs in one turn of the loop. After a new connection, libraries subscribe to all their channels at once.
-_NAMES_MAX = 50_000
+
+
+class Subscriber(Protocol):
+    """What is needed here of a `Connection`."""
+
+    channels: set[bytes]
+    patterns: set[bytes]
+    subscribed_bytes: int
+    protocol: int
+    is_closing: bool
+
+    @property
+    def store(self) -> Store: ...
+    def check_memory(self, more_bytes: int) -> None: ...
+    def encode(self, reply: object) -> bytes: ...
+    def push(self, message: bytes) -> None: ...
+    def abort(self) -> None: ...
 
 
 class _Feed:
@@ -54,7 +61,7 @@ class _Feed:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.connections: set[Connection] = set()
+        self.connections: set[Subscriber] = set()
         self.patterns: Counter[bytes] = Counter()
         self.task: asyncio.Task[None] | None = None
 
@@ -64,9 +71,9 @@ class Channels:
 
     def __init__(self) -> None:
         self.feeds: dict[Store, _Feed] = {}
-        self._feed_of: dict[Connection, _Feed] = {}
-        self.channels: dict[bytes, dict[Connection, None]] = {}
-        self.patterns: dict[bytes, dict[Connection, None]] = {}
+        self._feed_of: dict[Subscriber, _Feed] = {}
+        self.channels: dict[bytes, dict[Subscriber, None]] = {}
+        self.patterns: dict[bytes, dict[Subscriber, None]] = {}
         self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # None: no message has needed it yet
         self._weights = Usage()
         self._payers: dict[bytes, Caller] = {}  # by pattern: who has subscribed to it first
@@ -82,7 +89,7 @@ class Channels:
         if feed.task is None and feed.connections:
             feed.task = asyncio.get_running_loop().create_task(self._receive(feed, revision + 1))
 
-    def check_room(self, connection: Connection, names: set[bytes], *, is_pattern: bool) -> None:
+    def check_room(self, connection: Subscriber, names: set[bytes], *, is_pattern: bool) -> None:
         """Raise `CommandError` if the client may not have these further subscriptions."""
         connection.check_memory(sum(_size_of(name, is_pattern) for name in names))
         if is_pattern:
@@ -92,7 +99,7 @@ class Channels:
             if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.caller, weight):
                 raise CommandError("ERR this access key has too many patterns here; use fewer, or shorter ones")
 
-    def subscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> _Feed:
+    def subscribe(self, connection: Subscriber, name: bytes, *, is_pattern: bool) -> _Feed:
         feed = self._feed_of.get(connection) or self.feeds.get(connection.store) or _Feed(connection.store)
         self._feed_of[connection] = self.feeds[feed.store] = feed
         feed.connections.add(connection)
@@ -108,7 +115,7 @@ class Channels:
         (self.patterns if is_pattern else self.channels).setdefault(name, {})[connection] = None
         return feed
 
-    def unsubscribe(self, connection: Connection, name: bytes, *, is_pattern: bool) -> None:
+    def unsubscribe(self, connection: Subscriber, name: bytes, *, is_pattern: bool) -> None:
         own = connection.patterns if is_pattern else connection.channels
         if name not in own:
             return
@@ -125,7 +132,7 @@ class Channels:
             feed.patterns[name] -= 1
             if not feed.patterns[name]:
                 del feed.patterns[name]
-        if not connection.is_subscribed:
+        if not connection.channels and not connection.patterns:
             self._feed_of.pop(connection).connections.remove(connection)
         if not feed.connections:
             del self.feeds[feed.store]
@@ -177,19 +184,19 @@ class Channels:
 
     async def _deliver(self, feed: _Feed, channel: bytes, payload: bytes) -> None:
         for connection in _of(feed, self.channels.get(channel, {})):
-            connection.push(_message(connection, [b"message", channel, payload]))
+            connection.push(message_for(connection, [b"message", channel, payload]))
         for name in await self.patterns_for(channel, feed.patterns):
             for connection in _of(feed, self.patterns.get(name, {})):
                 if not connection.is_closing:  # with many patterns, it may have got too much by now
-                    connection.push(_message(connection, [b"pmessage", name, channel, payload]))
+                    connection.push(message_for(connection, [b"pmessage", name, channel, payload]))
 
 
-def _of(feed: _Feed, subscribers: dict[Connection, None]) -> set[Connection]:
+def _of(feed: _Feed, subscribers: dict[Subscriber, None]) -> set[Subscriber]:
     """Return those subscribers that belong to a feed. The work depends on the smaller of the two."""
     return subscribers.keys() & feed.connections
 
 
-def _message(connection: Connection, parts: list[object]) -> bytes:
+def message_for(connection: Subscriber, parts: list[object]) -> bytes:
     """Return the bytes of something that the client did not ask for just now."""
     encoded = connection.encode(parts)
     return b">" + encoded[1:] if connection.protocol == 3 else encoded
@@ -197,114 +204,3 @@ def _message(connection: Connection, parts: list[object]) -> bytes:
 
 def _size_of(name: bytes, is_pattern: bool) -> int:
     return _SUBSCRIPTION_BYTES + len(name) * (_COMPILED_BYTES if is_pattern else 1)
-
-
-def _check_names(args: Command) -> None:
-    if len(args) - 1 > _NAMES_MAX:
-        raise CommandError(f"ERR one command may name {_NAMES_MAX} channels or patterns; ask for less at a time")
-
-
-def _count(connection: Connection) -> int:
-    return len(connection.channels) + len(connection.patterns)
-
-
-@handler("SUBSCRIBE", -2)
-@handler("PSUBSCRIBE", -2)
-def subscribe(connection: Connection, args: Command) -> bytes | None:
-    """Subscribes at once: a program may publish from another connection before it has read this reply."""
-    _check_names(args)
-    channels, verb = connection.gateway.channels, args[0].lower()
-    is_pattern = verb == b"psubscribe"
-    new = set(args[1:]) - (connection.patterns if is_pattern else connection.channels)
-    channels.check_room(connection, new, is_pattern=is_pattern)
-    replies = []
-    for name in args[1:]:
-        feed = channels.subscribe(connection, name, is_pattern=is_pattern)
-        replies.append(_message(connection, [verb, name, _count(connection)]))
-    if connection.gateway.now() < connection.may_subscribe_until and feed.task is not None:
-        connection.push(b"".join(replies))
-        return b""
-    later: list[bytes] = []
-    connection.later = later
-    ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    channels.subscribing.add(ended)
-
-    async def run() -> bytes:
-        try:
-            await channels.listen(feed)
-        except KvError:
-            for name in new:
-                channels.unsubscribe(connection, name, is_pattern=is_pattern)
-            raise
-        finally:
-            connection.later = None
-            channels.subscribing.remove(ended)
-            ended.set_result(None)
-        connection.may_subscribe_until = connection.gateway.now() + _MAY_SUBSCRIBE_S
-        connection.push(b"".join(replies + later))  # a client also gets them after CLIENT REPLY OFF
-        return b""
-
-    connection.work(run())
-    return None
-
-
-@handler("UNSUBSCRIBE", -1)
-@handler("PUNSUBSCRIBE", -1)
-def unsubscribe(connection: Connection, args: Command) -> bytes:
-    _check_names(args)
-    verb = args[0].lower()
-    is_pattern = verb == b"punsubscribe"
-    names = args[1:] or sorted(connection.patterns if is_pattern else connection.channels)
-    messages = []
-    for name in names:
-        connection.gateway.channels.unsubscribe(connection, name, is_pattern=is_pattern)
-        messages.append(_message(connection, [verb, name, _count(connection)]))
-    connection.push(b"".join(messages) or _message(connection, [verb, None, _count(connection)]))
-    return b""
-
-
-@handler("PUBLISH", 3)
-def publish(connection: Connection, args: Command) -> None:
-    """Returns how many clients of this gateway get the message, as each node of a Redis cluster does."""
-    channels = connection.gateway.channels
-
-    async def count() -> bytes:
-        subscribers = [
-            channels.patterns.get(name, ()) for name in await channels.patterns_for(args[1], channels.patterns)
-        ]
-        return b":%d\r\n" % sum(map(len, [channels.channels.get(args[1], ()), *subscribers]))
-
-    def sent(reply: bytes, _revision: int) -> bytes | None:
-        if reply[:1] != b":":
-            return reply
-        if not channels.patterns:
-            return b":%d\r\n" % len(channels.channels.get(args[1], ()))
-        connection.work(count())
-        return None
-
-    async def run() -> None:
-        if channels.subscribing:
-            await asyncio.wait(channels.subscribing)
-        connection.run(args, sent, writes=True)
-
-    if channels.subscribing:
-        connection.work(run())
-    else:
-        connection.run(args, sent, writes=True)
-
-
-@handler("PUBSUB", -2, is_local=True, subcommands="CHANNELS NUMPAT NUMSUB")
-def pubsub(connection: Connection, args: Command) -> bytes:
-    channels, what = connection.gateway.channels, args[1].upper()
-    if what == b"CHANNELS" and len(args) <= 3:
-        return connection.encode(sorted(fitting(args[2:] or [b"*"], channels.channels)))
-    if what == b"NUMSUB":
-        reply: list[object] = []
-        for name in args[2:]:
-            reply += (name, len(channels.channels.get(name, ())))
-        return connection.encode(reply)
-    if what == b"NUMPAT" and len(args) == 2:
-        return connection.encode(len(channels.patterns))
-    if what in (b"CHANNELS", b"NUMPAT"):
-        raise wrong_count(f"pubsub|{what.decode().lower()}")
-    raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try PUBSUB HELP.")

@@ -1,7 +1,7 @@
 """The connection of one client: its commands in, and the replies out, in the same order.
 
 Commands that only need the store are *plain*. All plain commands that have arrived run together, as one block. Other
-commands run one at a time: `handlers.py` has them. While a command waits for its reply, those after it wait as well.
+commands run one at a time: `commands/` has them. While a command waits for its reply, those after it wait as well.
 
 Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands or `QUEUE_BYTES_MAX` wait. While a client
 leaves `UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
@@ -15,16 +15,20 @@ small ones.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import sys
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
-from kvstore.gateway.handlers import HANDLERS
+from msgspec import Struct
+
+from kvstore.gateway.backend import Backend
 from kvstore.gateway.replies import Unwanted
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Requests, size_of
-from kvstore.gateway.steps import Job
+from kvstore.gateway.runner import ScriptRun
+from kvstore.gateway.runs import keys_of
 from kvstore.gateway.store import (
     INTERNAL_ERROR,
     LOADING,
@@ -37,19 +41,18 @@ from kvstore.gateway.store import (
     loading,
     refusal,
 )
-from kvstore.gateway.transactions import Transaction
+from kvstore.gateway.texts import RUN_LUA
+from kvstore.protocol.addresses import is_loopback
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.keys import database_number
-from kvstore.redis.registry import COMMANDS
+from kvstore.redis.registry import COMMANDS, helpful
 from kvstore.redis.reply import encode, error
 from kvstore.redis.run import find_public
 from kvstore.shares import Caller, Usage
-
-if TYPE_CHECKING:
-    from kvstore.gateway.gateway import Gateway
+from kvstore.system.descriptors import current_limit, shares_of
 
 _log = logging.getLogger("kvstore")
 # Programs send pipelines of some thousand commands, and read the replies only afterwards.
@@ -70,15 +73,96 @@ _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
 # If a client closes later than this after its last bytes, it has given up waiting, and may send its commands again.
 _CLOSES_AT_ONCE_S = 0.1
+# The gateway answers a local command in one turn of its loop, and each argument may add to the reply.
+_LOCAL_ARGUMENTS_MAX = 10_000
+# The store takes far fewer. The gateway handles all commands of a transaction in one turn of its loop.
+_TRANSACTION_COMMANDS_MAX = 100_000
+# A warning that clients can cause is written at most once in this time.
+_QUIET_S = 10.0
+
+
+Handle = Callable[["Connection", Command], "bytes | None"]
+"""Gets the connection and the whole command. Returns the reply, or None if it calls `Connection.answer` later."""
+
+
+class Handler(Struct, frozen=True):
+    """`count` is the number of arguments with the name, or the least number as a negative one. `is_local` is true if
+    the handler never needs the store, so a transaction may contain the command. HELP shows the `subcommands`."""
+
+    handle: Handle
+    count: int
+    is_local: bool
+    subcommands: str = ""
+
+    def __call__(self, connection: Connection, args: Command) -> bytes | None:
+        """Run the command. An error of the command is a reply."""
+        try:
+            self.check(args)
+            if self.subcommands and len(args) == 2 and args[1].upper() == b"HELP":
+                return connection.encode(helpful(args[0].decode().upper(), self.subcommands.split()))
+            return self.handle(connection, args)
+        except CommandError as wrong:
+            return error(wrong.text)
+
+    def check(self, args: Command) -> None:
+        """Raise `CommandError` if the number of arguments is wrong."""
+        if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
+            raise wrong_count(args[0].decode(errors="replace"))
+        if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
+            raise CommandError(f"ERR this command may have {_LOCAL_ARGUMENTS_MAX} arguments; ask for less at a time")
+
+
+HANDLERS: dict[bytes, Handler] = {}
+
+
+def handler(name: str, count: int, *, is_local: bool = False, subcommands: str = "") -> Callable[[Handle], Handle]:
+    """Register the function as the handler of a command."""
+
+    def register(handle: Handle) -> Handle:
+        HANDLERS[name.encode()] = Handler(handle, count, is_local, subcommands)
+        return handle
+
+    return register
+
+
+class Transaction:
+    """The commands between MULTI and EXEC. `is_broken` is true if one of them was refused."""
+
+    def __init__(self) -> None:
+        self.commands: list[Command] = []
+        self.size_bytes = 0
+        self.is_broken = False
+
+    def add(self, args: Command) -> bytes:
+        """Add a command, and return the reply."""
+        name = args[0].upper()
+        try:
+            if len(self.commands) >= _TRANSACTION_COMMANDS_MAX:
+                raise CommandError(f"ERR a transaction may have at most {_TRANSACTION_COMMANDS_MAX} commands")
+            if name in RUN_LUA:
+                keys_of(args)
+            elif name in HANDLERS and HANDLERS[name].is_local:
+                HANDLERS[name].check(args)
+            elif name in HANDLERS and name not in COMMANDS:
+                raise CommandError("ERR Command not allowed inside a transaction")
+            else:
+                find_public(args)
+        except CommandError as wrong:
+            self.is_broken = True
+            return error(wrong.text)
+        self.commands.append(args)
+        self.size_bytes += size_of(args)
+        return b"+QUEUED\r\n"
 
 
 class Connection(asyncio.Protocol):
     """`store` is the cluster, with the rights of this client, or None if it has to prove first who it is. `is_busy` is
     true while a command waits for its reply."""
 
-    def __init__(self, gateway: Gateway) -> None:
-        self.gateway = gateway
-        self.id: int = gateway.next_id()
+    def __init__(self, connections: Connections) -> None:
+        self.connections = connections
+        self.backend = connections.backend
+        self.id: int = connections.next_id()
         self._store: Store | None = None
         self.user = ""
         self.name: bytes = b""
@@ -96,7 +180,7 @@ class Connection(asyncio.Protocol):
         gone."""
         self.peer = self.host = ""
         self.local_address = ""
-        self.opened_at = self.used_at = gateway.now()
+        self.opened_at = self.used_at = self.backend.now()
         self.last_command = b""
         self.is_busy = False
         self.until = 0.0
@@ -130,7 +214,7 @@ class Connection(asyncio.Protocol):
             for address in (transport.get_extra_info("peername"), transport.get_extra_info("sockname"))
         )
         self.host = self.peer.rpartition(":")[0]
-        why_not = self.gateway.opened(self)
+        why_not = self.connections.opened(self)
         if why_not:
             self._write(error(why_not))
             self.close()
@@ -141,7 +225,7 @@ class Connection(asyncio.Protocol):
         self._queue.clear()
         if self.cancel_wait is not None:
             self.cancel_wait("")
-        self.gateway.lost(self)
+        self.connections.lost(self)
         self._leave_pools()
 
     def data_received(self, data: bytes) -> None:
@@ -151,14 +235,14 @@ class Connection(asyncio.Protocol):
         commands = self._requests.feed(data)
         self._queue.extend(commands)
         self._queued_bytes += sum(map(size_of, commands))
-        self.used_at = self.gateway.now()
+        self.used_at = self.backend.now()
         if is_idle:
             self._advance()
         self._update_reading()
 
     def eof_received(self) -> bool:
         """Return True to stay open for the commands that wait. Tools such as `nc` close their half after sending."""
-        is_at_once = self.gateway.now() - self.used_at < _CLOSES_AT_ONCE_S
+        is_at_once = self.backend.now() - self.used_at < _CLOSES_AT_ONCE_S
         self.has_sent_all = is_at_once and self.cancel_wait is None and (self.is_busy or bool(self._queue))
         return self.has_sent_all
 
@@ -189,10 +273,10 @@ class Connection(asyncio.Protocol):
         self._store = store
         if self._transport is not None:
             self._has_place = True
-            self.gateway.places.add(store.caller)
+            self.connections.places.add(store.caller)
         self.user = user
         self.may_subscribe_until = 0.0
-        self._plain = self.gateway.plain
+        self._plain = self.connections.plain
 
     def answer(self, reply: bytes) -> None:
         """Send the reply that a handler did not return at once, and go on."""
@@ -233,9 +317,9 @@ class Connection(asyncio.Protocol):
 
         self.submit([args], answered, writes=writes, size_bytes=sum(map(len, args)))
 
-    def run_steps(self, job: Job) -> None:
+    def run_in_sandbox(self, script_run: ScriptRun) -> None:
         """Run commands that need more than one request to the store."""
-        self.gateway.steps_of(self.store).run(job)
+        self.backend.runner_of(self.store).run(script_run)
 
     def work(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
         """Let a coroutine find the reply. If it returns None, something else answers."""
@@ -253,7 +337,7 @@ class Connection(asyncio.Protocol):
             if reply is not None:
                 self.answer(reply)
 
-        self.gateway.begin(run())
+        self.backend.begin(run())
 
     def told(self, failure: bytes) -> bytes:
         """Return an error of the store as this client has to get it.
@@ -267,7 +351,7 @@ class Connection(asyncio.Protocol):
         Clients do the same after `NOAUTH`, and the store may accept the access key again by then. So only a client that
         has changed nothing, and whose own access key is missing or wrong, gets `NOAUTH`.
         """
-        if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.gateway.own and self.gateway.has_key)):
+        if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.backend.own and self.backend.has_key)):
             failure = loading("the store refuses the access key that this connection uses [unauthenticated]")
         if not failure.startswith(LOADING):
             return failure
@@ -321,12 +405,12 @@ class Connection(asyncio.Protocol):
         """Forget everything that the client has set up, and who it is."""
         self.transaction = None
         self.watched.clear()
-        self.gateway.unsubscribe(self)
+        self.connections.unsubscribe(self)
         self.database, self.protocol, self.name = 0, 2, b""
         self._leave_pools()
         self._store, self._plain = None, {}
         self.set_replies(b"ON")
-        self.gateway.greet(self)
+        self.connections.greet(self)
 
     def close(self) -> None:
         """Close the connection when the client has read what was written."""
@@ -418,7 +502,7 @@ class Connection(asyncio.Protocol):
         """Run commands on the store. If they cannot run together, run them one by one."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
 
-        def stepped(answer: bytes, revision: int) -> None:
+        def ran(answer: bytes, revision: int) -> None:
             answered(self.told(answer), revision)
 
         def settled(answer: bytes, revision: int) -> None:
@@ -430,7 +514,7 @@ class Connection(asyncio.Protocol):
                 _OneByOne(self, commands, answered).next()
             elif answer == answers.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
-                self.run_steps(Job(self.database, self.protocol, commands, keys, stepped, self.until))
+                self.run_in_sandbox(ScriptRun(self.database, self.protocol, commands, keys, ran, self.until))
             else:
                 answered(refusal(answer), revision)
 
@@ -488,8 +572,8 @@ class Connection(asyncio.Protocol):
     def _pool(self) -> tuple[Usage, int, Caller]:
         """The pool in which the memory of this connection counts, its size, and whose share it is."""
         if self._store is None:
-            return self.gateway.memory_of_strangers, STRANGERS_BYTES_MAX, self.host
-        return self.gateway.memory, MEMORY_BYTES_MAX, self._store.caller
+            return self.connections.memory_of_strangers, STRANGERS_BYTES_MAX, self.host
+        return self.connections.memory, MEMORY_BYTES_MAX, self._store.caller
 
     def _count_memory(self) -> None:
         """Note how much memory the connection holds. Close it if that has grown beyond its share."""
@@ -506,14 +590,14 @@ class Connection(asyncio.Protocol):
             usage.add(caller, more)
             self._counted_bytes += more
         else:
-            self.gateway.evicted(self)
+            self.connections.evicted(self)
             self.abort()
 
     def _leave_pools(self) -> None:
         """Give back the place and the memory that the connection has as who it is now."""
         usage, _, caller = self._pool
         usage.add(caller, -self._counted_bytes)
-        self.gateway.places.add(caller, -self._has_place)
+        self.connections.places.add(caller, -self._has_place)
         self._counted_bytes, self._has_place = 0, False
 
     def _update_reading(self) -> None:
@@ -534,6 +618,85 @@ class Connection(asyncio.Protocol):
         elif not wanted and self._reads:
             transport.pause_reading()
         self._reads = wanted
+
+
+class Connections:
+    """All connections of a gateway, and the pools that they share."""
+
+    def __init__(self, backend: Backend, *, needs_auth: bool) -> None:
+        self.backend = backend
+        self.by_id: dict[int, Connection] = {}
+        self.next_id = itertools.count(1).__next__
+        self.accepted = 0
+        self.places, self.memory, self.memory_of_strangers = Usage(), Usage(), Usage()
+        """Connections that have logged in, their bytes, and the bytes of the others. Each connection counts itself."""
+        self.plain = _plain_commands()
+        self._needs_auth = needs_auth
+        self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
+        self._quiet_until = 0.0
+
+    def opened(self, connection: Connection) -> str:
+        """Take a new connection. Returns why there is no room for it, or an empty text."""
+        self.accepted += 1
+        self.by_id[connection.id] = connection
+        if len(self.by_id) > shares_of(current_limit()).clients and not self._make_room():
+            return "ERR max number of clients reached"
+        self.greet(connection)
+        return ""
+
+    def has_place(self, connection: Connection, store: Store) -> bool:
+        """Return whether a client may log in with the access key of this store."""
+        is_counted = connection.is_admitted and connection.store.caller == store.caller
+        return is_counted or self.places.allows(shares_of(current_limit()).clients, store.caller)
+
+    def _make_room(self) -> bool:
+        """End the oldest connection that has not logged in. Returns False if all have."""
+        while self._strangers:
+            oldest = self._strangers.pop(next(iter(self._strangers)))
+            if not oldest.is_admitted:
+                oldest.abort()
+                return True
+        return False
+
+    def greet(self, connection: Connection) -> None:
+        """Give a client without an access key the rights that it has."""
+        if not self._needs_auth and is_loopback(connection.host):
+            connection.admit(self.backend.own, "default")
+        else:
+            self._strangers[connection.id] = connection
+
+    def evicted(self, connection: Connection) -> None:
+        """Note that a connection is closed because it holds too much memory."""
+        if self.backend.now() >= self._quiet_until:
+            self._quiet_until = self.backend.now() + _QUIET_S
+            who = f"the access key {connection.user!r}" if connection.is_admitted else "its address"
+            _log.warning("closed the connection of %s: %s has used its share of the memory", connection.peer, who)
+
+    def lost(self, connection: Connection) -> None:
+        self.by_id.pop(connection.id, None)
+        self._strangers.pop(connection.id, None)
+        self.unsubscribe(connection)
+
+    def unsubscribe(self, connection: Connection) -> None:
+        """Forget all subscriptions of a client."""
+        for name in tuple(connection.channels):
+            self.backend.channels.unsubscribe(connection, name, is_pattern=False)
+        for name in tuple(connection.patterns):
+            self.backend.channels.unsubscribe(connection, name, is_pattern=True)
+
+    def stores(self) -> set[Store]:
+        """Return the stores that the connections use."""
+        return {connection.store for connection in self.by_id.values() if connection.is_admitted}
+
+
+def _plain_commands() -> dict[bytes, bool]:
+    """Return the commands that only need the store, by their names in capital and in small letters, and whether they
+    write."""
+    plain = {}
+    for name, command in COMMANDS.items():
+        if name not in HANDLERS and not name.startswith(b"_"):
+            plain[name] = plain[name.lower()] = command.writes
+    return plain
 
 
 class _OneByOne:

@@ -40,11 +40,11 @@ _log = logging.getLogger("kvstore")
 
 
 class Part(Struct, array_like=True):
-    """The commands of one client, as in `Job` (`steps.py`)."""
+    """The commands of one client, as in `ScriptRun` (`runner.py`)."""
 
     database: int
     protocol: int
-    steps: Sequence[Command]
+    commands: Sequence[Command]
     keys: Sequence[bytes]
 
 
@@ -162,7 +162,7 @@ class _Runner:
             keys.setdefault(part.database, []).extend(part.keys)
         for database, names in keys.items():  # even without names: the store refuses a client that has no rights
             copy.load(database, list(dict.fromkeys(names)))
-        calls_functions = any(step[0].upper() in CALL_FUNCTIONS for part in task.parts for step in part.steps)
+        calls_functions = any(command[0].upper() in CALL_FUNCTIONS for part in task.parts for command in part.commands)
         # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
         libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if calls_functions else []
         shared = Shared(copy, task.root, copy.now_ms, copy.now_ms, task.seed, writes=True)
@@ -170,8 +170,8 @@ class _Runner:
         for part in task.parts:
             shared.selected = shared.database(part.database)
             replies = []
-            for step in part.steps:
-                reply = self._run_step(shared, libraries, step)
+            for command in part.commands:
+                reply = self._run_command(shared, libraries, command)
                 try:
                     replies.append(encode_all([reply], part.protocol, room_bytes))
                     room_bytes -= len(replies[-1])
@@ -182,20 +182,22 @@ class _Runner:
             all_replies.append(b"".join(replies))
         return Done(all_replies, self._commands, tuple(copy.watched.values()), copy.requests, copy.now_ms)
 
-    def _run_step(self, shared: Shared, libraries: list[Library], step: Command) -> Reply:
-        name, selected = step[0].upper(), shared.selected
+    def _run_command(self, shared: Shared, libraries: list[Library], command: Command) -> Reply:
+        name, selected = command[0].upper(), shared.selected
         call: Call = partial(self._call, shared)
         if name in (b"EVALSHA", b"EVALSHA_RO"):
             return CommandError(NO_SCRIPT)
         if name not in _EVAL and name not in CALL_FUNCTIONS:
-            return call(step)
+            return call(command)
         try:
             if name in _EVAL:
-                keys = keys_of(step)
-                return self._scripts.run(step[1], keys, step[3 + len(keys) :], call, _EVAL[name])
-            library, function = find_function(libraries, step[1])
-            keys, is_read_only = keys_of(step), name == b"FCALL_RO"
-            return self._scripts.run_function(library.code, function, keys, step[3 + len(keys) :], call, is_read_only)
+                keys = keys_of(command)
+                return self._scripts.run(command[1], keys, command[3 + len(keys) :], call, _EVAL[name])
+            library, function = find_function(libraries, command[1])
+            keys, is_read_only = keys_of(command), name == b"FCALL_RO"
+            return self._scripts.run_function(
+                library.code, function, keys, command[3 + len(keys) :], call, is_read_only
+            )
         except CommandError as wrong:
             return wrong
         finally:

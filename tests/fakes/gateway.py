@@ -1,7 +1,7 @@
 """The gateway for Redis clients inside a test's process, and a client of it. They use no sockets.
 
 It is the gateway of the product, on any client of the store: of a simulated cluster, of real nodes, or of an embedded
-store. It does its chores only when it is asked to.
+store. It deletes expired keys only when it is asked to.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class OwnGateway(Gateway):
     def __init__(self, client: Client, chance: Random) -> None:
         """`client` stays open when the gateway is no longer used."""
         super().__init__(lambda _: client, None, sandboxes=Sandboxes(OwnSandbox, 1))
-        self._chance.seed(chance.getrandbits(64))
+        self.backend.chance.seed(chance.getrandbits(64))
 
     @contextmanager
     def connected(self) -> Generator[RedisClient, None, None]:
@@ -72,7 +72,7 @@ class RedisClient(asyncio.Transport):
         self._connect()
 
     def _connect(self) -> None:
-        self._connection = Connection(self._gateway)
+        self._connection = Connection(self._gateway.connections)
         self._connection.connection_made(self)
 
     async def run(self, *commands: Command) -> list[Any]:

@@ -44,7 +44,7 @@ class RedisExpiryWorkload:
         if chance.random() < 0.4:
             entry = self.history.begin(worker, "chores")
             try:
-                entry.ok(await gateway.do_due_chores())
+                entry.ok(await gateway.delete_expired())
             except _FAILED as error:
                 entry.unknown(str(error))
             return
@@ -80,7 +80,7 @@ class RedisExpiryWorkload:
             await insist(lambda: redis.run(*expire))
         while True:
             try:
-                while await gateway.do_due_chores():
+                while await gateway.delete_expired():
                     pass
             except _FAILED as error:
                 raise Unexpected(f"the chores fail: {error}") from error

@@ -27,7 +27,7 @@ async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> N
     """Otherwise a worker that has vanished during BLPOP stays for ever, and takes the next job with it."""
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.ping()
-        (connection,) = opened.connections.values()
+        (connection,) = opened.connections.by_id.values()
         assert connection._transport is not None
         assert keeps_alive(connection._transport.get_extra_info("socket"))
 
@@ -35,7 +35,7 @@ async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> N
 async def test_only_a_connection_that_has_not_logged_in_makes_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.gateway.gateway.current_limit", lambda: 100)
+    monkeypatch.setattr("kvstore.gateway.connection.current_limit", lambda: 100)
     places = shares_of(100).clients
     async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
         with ExitStack() as stack:
@@ -114,7 +114,7 @@ async def test_a_client_that_closes_its_half_after_sending_is_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`nc -N` and `socat` do that."""
-    monkeypatch.setattr("kvstore.gateway.gateway.Gateway.now", staticmethod(lambda: 0.0))
+    monkeypatch.setattr("kvstore.gateway.backend.Backend.now", staticmethod(lambda: 0.0))
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
         reader, writer = await asyncio.open_connection(*split_address(opened.address))
         with closing(writer):

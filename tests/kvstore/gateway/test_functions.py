@@ -104,8 +104,8 @@ async def test_changes_use_the_access_key_of_the_caller(gateways: list[OwnGatewa
     _, dump = await ask(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
     for method in (limited.get, limited.range, limited.put, limited.delete, limited.delete_prefix, limited.txn):
         method.side_effect = Refused("no right", code="access_denied")
-    limited.run_commands = gateway.own.client.run_commands
-    gateway.own = Store(limited, REDIS_ROOT, Random(1))
+    limited.run_commands = gateway.backend.own.client.run_commands
+    gateway.backend.own = Store(limited, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
     assert await ask(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
 

@@ -110,7 +110,7 @@ async def test_a_client_may_wait_longer_than_the_store_has_for_a_command(
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         waiting = asyncio.ensure_future(redis.blpop(["queue"], 0))
         await _until_blocked(opened, 1)
-        for connection in opened.connections.values():
+        for connection in opened.connections.by_id.values():
             connection.until = 0.0  # as if that time was over
         async with client(opened) as other:
             await other.rpush("queue", "a")
@@ -327,6 +327,6 @@ def test_errors_say_whether_a_command_may_be_sent_again() -> None:
 
 async def _until_blocked(opened: Gateway, count: int) -> None:
     async def are_blocked() -> bool:
-        return sum(one.cancel_wait is not None for one in opened.connections.values()) == count
+        return sum(one.cancel_wait is not None for one in opened.connections.by_id.values()) == count
 
     await until(are_blocked, PATIENCE_S, f"{count} clients wait", poll_s=0.005)

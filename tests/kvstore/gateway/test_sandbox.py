@@ -23,7 +23,7 @@ async def test_an_endless_call_holds_up_neither_other_scripts_nor_the_end_of_the
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.gateway.connection.TIMEOUT_S", 10 * PATIENCE_S)
-    monkeypatch.setattr("kvstore.gateway.steps._ALONE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("kvstore.gateway.runner._ALONE_S", 10 * PATIENCE_S)
     made: list[SandboxProcess] = []
 
     def make() -> SandboxProcess:

@@ -38,7 +38,7 @@ class Line(asyncio.Transport):
         self.taken_bytes = 0
         self._is_read = True
         self._reader = hiredis.Reader()
-        self._connection = Connection(gateway)
+        self._connection = Connection(gateway.connections)
         self._connection.connection_made(self)
 
     def offer(self, data: bytes) -> bytes:
@@ -119,7 +119,7 @@ async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
             line.offer(b"AUTH first wrong\r\n" + large)
         assert sum(not line.is_closed for line in lines) <= 60
         await logged_in(gateway, "first")
-        await until(lambda: all(line.is_closed for line in lines) and not gateway.memory_of_strangers.total)
+        await until(lambda: all(line.is_closed for line in lines) and not gateway.connections.memory_of_strangers.total)
 
         line = Line(gateway)
         rest = line.offer(_encode((b"AUTH", b"first", SECRET.encode())) + large)
@@ -178,11 +178,11 @@ async def test_each_key_has_a_share_of_the_memory(
         assert await second.run("SET", "k", bytes(100_000)) == b"OK"
         assert (await second.run("BLPOP", *[b"%d" % one for one in range(100)], "0")).startswith("OOM")
         first.close()
-        await until(lambda: not gateway.memory.total)
+        await until(lambda: not gateway.connections.memory.total)
 
 
 async def test_each_key_has_a_share_of_the_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.gateway.gateway.current_limit", lambda: 100)
+    monkeypatch.setattr("kvstore.gateway.connection.current_limit", lambda: 100)
     assert shares_of(100).clients == 16
     async with closed_gateway(tmp_path) as (gateway, _):
         for name, expected in (("first", 7), ("second", 4), ("ops", 5)):

@@ -173,7 +173,7 @@ async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
             await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
             replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), answer_next(client, b""))
             assert str(replies[0]).startswith(then)
-            assert len(gateway.connections) == (first == b"INCR"), "after LOADING, no further piece may run"
+            assert len(gateway.connections.by_id) == (first == b"INCR"), "after LOADING, no further piece may run"
 
 
 async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() -> None:
@@ -183,7 +183,7 @@ async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() ->
         with gateway.connected() as redis:
             running = asyncio.create_task(redis.run((b"FLUSHDB",)))
             await until(lambda: client.sent)
-            for connection in gateway.connections.values():
+            for connection in gateway.connections.by_id.values():
                 connection.until = 0.0  # as if the first step took all the time
             await answer_next(client, b":1\r\n")
             await until(lambda running=running: client.sent or running.done())  # type: ignore[misc]
@@ -207,10 +207,10 @@ async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again
         (False, b"INCR", "ERR not run"),
         (False, b"GET", "NOAUTH "),
     ):
-        gateway.has_key = has_key
+        gateway.backend.has_key = has_key
         with gateway.connected() as redis:
             await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
             for _ in range(2):
                 replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), refuse())
                 assert str(replies[0]).startswith(then)
-                assert len(gateway.connections) == (then != "LOADING ")
+                assert len(gateway.connections.by_id) == (then != "LOADING ")

@@ -11,8 +11,8 @@ import hiredis
 import pytest
 
 from kvstore.client.client import Client
-from kvstore.gateway import scripts
 from kvstore.gateway.copy import Changed, Copy
+from kvstore.gateway.texts import Texts
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Block, CommandsResult
 from kvstore.redis import answers
@@ -119,10 +119,10 @@ async def test_a_script_in_a_transaction_keeps_the_selected_database(tmp_path: P
 
 
 async def test_scripts_fill_neither_the_store_nor_the_gateway(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scripts, "_STORED_MAX", 2)
-    monkeypatch.setattr(scripts, "_REMEMBERED_BYTES_MAX", 30)
+    monkeypatch.setattr("kvstore.gateway.texts._STORED_MAX", 2)
+    monkeypatch.setattr("kvstore.gateway.texts._REMEMBERED_BYTES_MAX", 30)
     async with embedded_store(tmp_path / "store") as store:
-        texts = scripts.Texts(store, ROOT)
+        texts = Texts(store, ROOT)
         loaded = [await texts.load(b"return %d" % number) for number in range(9)]
         assert (texts.count, (await store.range(prefix=ROOT)).count) == (3, 2)
         assert await texts.find(loaded[-1]) == b"return 8"

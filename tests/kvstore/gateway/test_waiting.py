@@ -43,7 +43,7 @@ async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: lis
         waits = asyncio.ensure_future(_reply(redis, waiting))
 
         async def is_blocked() -> bool:
-            return any(one.cancel_wait is not None for one in opened.connections.values())
+            return any(one.cancel_wait is not None for one in opened.connections.by_id.values())
 
         await until(is_blocked, PATIENCE_S, "the client waits", poll_s=0.005)
         for change in changes:

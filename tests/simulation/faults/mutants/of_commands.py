@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.gateway.blocking import Watches
+from kvstore.gateway.watches import Watches
 from kvstore.redis import copies
 from kvstore.redis.database import Database
 from kvstore.state import commands

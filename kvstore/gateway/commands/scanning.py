@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
+from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
-from kvstore.gateway.handlers import handler
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.requests import Command
 from kvstore.redis.errors import syntax_error
 from kvstore.redis.reply import error
-
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
 
 
 @handler("SCAN", -2)
@@ -21,7 +17,7 @@ if TYPE_CHECKING:
 @handler("SSCAN", -3)
 @handler("ZSCAN", -3)
 def scan(connection: Connection, args: Command) -> None:
-    cursors, place = connection.gateway.cursors, WITH_CURSOR[args[0].upper()]
+    cursors, place = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
     caller = connection.store.caller
     args[place] = cursors.to_name(caller, args[place])
     connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)

@@ -1,34 +1,32 @@
-"""FUNCTION, FCALL and FCALL_RO. `libraries.py` stores the code, and `steps.py` runs a function like a script."""
+"""FUNCTION, FCALL and FCALL_RO. `Libraries` stores the code, and `Runner` runs a function like a script."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-from kvstore.gateway.handlers import handler
+from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.libraries import Library, packed, unpacked
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.matching import fitting
 from kvstore.gateway.requests import Command
+from kvstore.gateway.runner import ScriptRun
 from kvstore.gateway.runs import keys_of
-from kvstore.gateway.steps import Job
 from kvstore.gateway.store import error_reply
 from kvstore.protocol.errors import KvError
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import Members, Reply
-
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
 
 
 @handler("FCALL", -3)
 @handler("FCALL_RO", -3)
 def call_function(connection: Connection, args: Command) -> None:
     keys: Command = []
-    with suppress(CommandError):  # the job returns this error, if it finds the function
+    with suppress(CommandError):  # the script_run returns this error, if it finds the function
         keys = list(keys_of(args))
-    job = Job(connection.database, connection.protocol, [args], keys, connection.answer_at, connection.until)
-    connection.run_steps(job)
+    script_run = ScriptRun(
+        connection.database, connection.protocol, [args], keys, connection.answer_at, connection.until
+    )
+    connection.run_in_sandbox(script_run)
 
 
 @handler("FUNCTION", -2, subcommands="DELETE DUMP FLUSH KILL LIST LOAD RESTORE STATS")
@@ -43,7 +41,7 @@ def function(connection: Connection, args: Command) -> None:
 
 
 async def _run(connection: Connection, args: Command) -> Reply:
-    stored, store, until = connection.gateway.libraries, connection.store, connection.until
+    stored, store, until = connection.backend.libraries, connection.store, connection.until
     subcommand = decoded(args[1][:128])
     match [args[1].upper(), *args[2:]]:
         case [b"LOAD", *options, code]:
@@ -86,13 +84,13 @@ async def _run(connection: Connection, args: Command) -> Reply:
 
 
 async def _checked(connection: Connection, code: bytes) -> Library:
-    library = await connection.gateway.steps_of(connection.store).check(code, connection.until, is_library=True)
+    library = await connection.backend.runner_of(connection.store).check(code, connection.until, is_library=True)
     assert library is not None
     return library
 
 
 async def _restore(connection: Connection, payload: bytes, policy: bytes) -> None:
-    gateway, store, until = connection.gateway, connection.store, connection.until
+    backend, store, until = connection.backend, connection.store, connection.until
     if policy not in (b"FLUSH", b"APPEND", b"REPLACE"):
         raise CommandError("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
     try:
@@ -101,9 +99,9 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
         raise CommandError("ERR DUMP payload version or checksum are wrong") from None
     new = [await _checked(connection, library.code) for library in dumped]
     if policy == b"FLUSH":
-        await gateway.libraries.replace(store, _with([], new, replaces=False), until)
+        await backend.libraries.replace(store, _with([], new, replaces=False), until)
     else:
-        await gateway.libraries.change(store, lambda old: _with(old, new, replaces=policy == b"REPLACE"), until)
+        await backend.libraries.change(store, lambda old: _with(old, new, replaces=policy == b"REPLACE"), until)
 
 
 def _with(old: list[Library], new: list[Library], *, replaces: bool, quote: str = "") -> list[Library]:

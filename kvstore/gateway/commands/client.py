@@ -7,16 +7,12 @@ the rights of the gateway's own access key, and any other client may do nothing.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-from kvstore.gateway.handlers import handler
+from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.requests import Command
 from kvstore.protocol.errors import Refused
 from kvstore.redis.errors import CommandError, not_an_integer, syntax_error, wrong_count
 from kvstore.redis.numbers import integer, natural
-
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
 
 VERSION = "7.0.15"
 """The version of Redis that this gateway behaves like. Some libraries use it to decide what they may send."""
@@ -27,10 +23,10 @@ _OK = b"+OK\r\n"
 async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
     """Use the rights of an access key from now on. Raises `CommandError(WRONGPASS)` or `KvError`."""
     try:
-        store = await connection.gateway.authenticate(name.decode(), secret.decode(), connection.host)
+        store = await connection.backend.authenticate(name.decode(), secret.decode(), connection.host)
     except (UnicodeDecodeError, ValueError, Refused):
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.") from None
-    if not connection.gateway.has_place(connection, store):
+    if not connection.connections.has_place(connection, store):
         raise CommandError("ERR max number of clients reached")
     connection.admit(store, name.decode())
 
@@ -135,7 +131,7 @@ def _checked_name(name: bytes) -> bytes:
 
 
 def _described(connection: Connection) -> str:
-    now = connection.gateway.now()
+    now = connection.backend.now()
     fields = {
         "id": connection.id,
         "addr": connection.peer,
@@ -203,8 +199,8 @@ _HAS_SUBSCRIBED = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA
 def _reached(connection: Connection) -> list[Connection]:
     """Return the open connections that a client may see and end: those with the same access key. A client with the
     rights of the gateway itself reaches all."""
-    reaches_all = connection.store is connection.gateway.own
-    connections = connection.gateway.connections.values()
+    reaches_all = connection.store is connection.backend.own
+    connections = connection.connections.by_id.values()
     return [one for one in connections if not one.is_closing and (reaches_all or one.user == connection.user)]
 
 

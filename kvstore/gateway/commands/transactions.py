@@ -7,61 +7,23 @@ runs the block only if they are still the same.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
+from kvstore.gateway.connection import HANDLERS, Connection, Transaction, handler
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
-from kvstore.gateway.handlers import HANDLERS, handler
 from kvstore.gateway.replies import split
-from kvstore.gateway.requests import OVERHEAD_BYTES, Command, size_of
-from kvstore.gateway.runs import CALL_FUNCTIONS, keys_of
-from kvstore.gateway.scripts import RUN_SCRIPTS, with_texts
-from kvstore.gateway.steps import Job
+from kvstore.gateway.requests import OVERHEAD_BYTES, Command
+from kvstore.gateway.runner import ScriptRun
+from kvstore.gateway.runs import keys_of
 from kvstore.gateway.store import NO_REVISION, refusal
+from kvstore.gateway.texts import RUN_LUA, with_texts
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import NO_LIST, error
-from kvstore.redis.run import find_public
 
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
-
-_RUN_LUA = RUN_SCRIPTS | CALL_FUNCTIONS
-# The store takes far fewer. The gateway handles all commands of a transaction in one turn of its loop.
-_COMMANDS_MAX = 100_000
 # The replies that the gateway makes itself, such as that to CLIENT LIST, in one transaction.
 _LOCAL_BYTES_MAX = 8 * 1024 * 1024
-
-
-class Transaction:
-    """The commands between MULTI and EXEC. `is_broken` is true if one of them was refused."""
-
-    def __init__(self) -> None:
-        self.commands: list[Command] = []
-        self.size_bytes = 0
-        self.is_broken = False
-
-    def add(self, args: Command) -> bytes:
-        """Add a command, and return the reply."""
-        name = args[0].upper()
-        try:
-            if len(self.commands) >= _COMMANDS_MAX:
-                raise CommandError(f"ERR a transaction may have at most {_COMMANDS_MAX} commands")
-            if name in _RUN_LUA:
-                keys_of(args)
-            elif name in HANDLERS and HANDLERS[name].is_local:
-                HANDLERS[name].check(args)
-            elif name in HANDLERS and name not in COMMANDS:
-                raise CommandError("ERR Command not allowed inside a transaction")
-            else:
-                find_public(args)
-        except CommandError as wrong:
-            self.is_broken = True
-            return error(wrong.text)
-        self.commands.append(args)
-        self.size_bytes += size_of(args)
-        return b"+QUEUED\r\n"
 
 
 @handler("MULTI", 1)
@@ -144,27 +106,29 @@ class _Execution:
     def begin(self) -> None:
         connection, stored = self._connection, self._stored
         names = {args[0].upper() for args in stored}
-        if names & _RUN_LUA or names & WITH_CURSOR.keys():
-            self._run_steps()
+        if names & RUN_LUA or names & WITH_CURSOR.keys():
+            self._run_in_sandbox()
             return
         writes = any(COMMANDS[name].writes for name in names)
         block = Block(connection.database, connection.protocol, tuple(map(tuple, stored)), self._watched)
         size_bytes = sum([len(argument) for args in stored for argument in args])
         connection.store.run(block, self._answered, writes=writes, size_bytes=size_bytes, until=connection.until)
 
-    def _run_steps(self) -> None:
+    def _run_in_sandbox(self) -> None:
         """Run the transaction here, because it has scripts, or replies that are too large for one request."""
         connection = self._connection
 
         async def run() -> None:
-            steps = await with_texts(connection.gateway.texts, self._stored)
+            commands = await with_texts(connection.backend.texts, self._stored)
             keys: list[bytes] = []
             for args in self._stored:
                 name = args[0].upper()
-                keys += keys_of(args) if name in _RUN_LUA else COMMANDS[name].keys.of(args)
+                keys += keys_of(args) if name in RUN_LUA else COMMANDS[name].keys.of(args)
             until = connection.until
-            job = Job(connection.database, connection.protocol, steps, keys, self._answered, until, self._watched)
-            connection.run_steps(job)
+            script_run = ScriptRun(
+                connection.database, connection.protocol, commands, keys, self._answered, until, self._watched
+            )
+            connection.run_in_sandbox(script_run)
 
         connection.work(run())
 
@@ -173,7 +137,7 @@ class _Execution:
         if answer == answers.CHANGED:
             reply = connection.encode(NO_LIST)
         elif answer == answers.TOO_LARGE:
-            self._run_steps()
+            self._run_in_sandbox()
             return
         elif answer[:1].isalpha():
             reply = refusal(answer)

@@ -3,31 +3,23 @@
 The command runs on the store as if it did not wait. If it returns null, the client waits here for a change of one of
 its keys, and the command runs again. Clients that wait for the same key get their turn in the order in which they came.
 
-There is one watch for each key, however many clients wait for it.
-
 A client may give up while the store takes something for it. As it can never get that, it goes back to where it was.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 import hiredis
 
-from kvstore.gateway.handlers import handler
+from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
-from kvstore.gateway.store import LOADING, NO_REVISION, TIMEOUT_S, Store
-from kvstore.protocol.errors import KvError
+from kvstore.gateway.store import LOADING, NO_REVISION, TIMEOUT_S
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import NO_LIST, error
 from kvstore.redis.run import find
-from kvstore.redis.stream_records import news_of
 from kvstore.redis.waiting import awaited
-
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
 
 _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
 # A client that waits no longer than this gives up soon after. So the last attempt gets only the time that is left.
@@ -38,83 +30,13 @@ _WATCH_BYTES = 8 * 1024
 _TAKES = frozenset({b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMAX", b"BZMPOP"})
 
 
-class _Watched:
-    """A key for which clients wait."""
-
-    __slots__ = ("news", "revision", "task", "waits")
-
-    def __init__(self) -> None:
-        self.waits: dict[_Wait, None] = {}  # in the order in which they came
-        self.revision = 0  # of the last change that was seen
-        self.news: object = ()  # of a stream, when that was
-        self.task: asyncio.Task[None] | None = None
-
-
-class Watches:
-    """The keys for which the clients of a store wait."""
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._keys: dict[bytes, _Watched] = {}
-
-    def add(self, wait: _Wait, revision: int) -> None:
-        """Have `wait` told of changes after `revision`."""
-        is_late = False
-        for key in wait.records:
-            watched = self._keys.get(key)
-            if watched is None:
-                watched = self._keys[key] = _Watched()
-                watched.task = asyncio.get_running_loop().create_task(
-                    self._watch(key, watched, revision + 1, is_stream=wait.reads_streams)
-                )
-            watched.waits[wait] = None
-            is_late = is_late or watched.revision > revision
-        if is_late:
-            wait.wake()
-
-    def remove(self, wait: _Wait) -> None:
-        """Forget a client, and let the next one try: there may be more to get."""
-        for key in wait.records:
-            watched = self._keys.get(key)
-            if watched is None or wait not in watched.waits:
-                continue
-            del watched.waits[wait]
-            if watched.waits:
-                next(iter(watched.waits)).wake()
-            else:
-                del self._keys[key]
-                if watched.task is not None:
-                    watched.task.cancel()
-
-    async def _watch(self, key: bytes, watched: _Watched, from_revision: int, *, is_stream: bool) -> None:
-        watch = self._store.client.watch(key, from_revision=from_revision, deletes=is_stream, future=True)
-        try:
-            async for event in watch:
-                watched.revision = event.revision
-                if not is_stream:
-                    next(iter(watched.waits)).wake()  # if there is more than it takes, the next one gets its turn
-                    continue
-                news = None if event.record is None else news_of(event.record.value)
-                if news != watched.news:
-                    watched.news = news
-                    for wait in tuple(watched.waits):  # each may read the new entry, unless they are of one group
-                        wait.wake()
-        except KvError:
-            # Each client tries again, and then asks for a new watch. If the store cannot be reached, it hears that.
-            del self._keys[key]
-            for wait in tuple(watched.waits):
-                wait.wake()
-        finally:
-            await watch.close()
-
-
 class _Wait:
     """A client that waits."""
 
     def __init__(self, connection: Connection, args: Command, timeout_s: float, *, has_begun: bool = False) -> None:
         """`has_begun` is true if the keys had the right type when the client began to wait."""
         self._connection = connection
-        self._waits = connection.gateway.waits_of(connection.store)
+        self._waits = connection.backend.waits_of(connection.store)
         self._args = args
         self._writes = find(args).writes
         database = connection.store.root + b"%d/" % connection.database
@@ -265,8 +187,6 @@ def _last_id(reply: bytes) -> bytes:
     return found[found.index(b"\n") + 1 : -2]
 
 
-def register() -> None:
-    """Register all commands that may wait."""
-    for name, command in COMMANDS.items():
-        if command.waits is not None:
-            handler(name.decode(), command.count)(run_blocking)
+for _name, _command in COMMANDS.items():
+    if _command.waits is not None:
+        handler(_name.decode(), _command.count)(run_blocking)

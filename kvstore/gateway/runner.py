@@ -4,9 +4,9 @@ The commands run in a sandbox (`sandbox.py`), on a copy of the records (`copy.py
 commands that write to the store, with the revisions of all keys that were read. If one of these keys has changed,
 everything runs again on a new copy. So a script takes effect as a whole, at one moment, as in Redis.
 
-Jobs that wait together run one after the other on the same copy, and take effect together. So many clients that run
-scripts on the same key do not hinder each other, as long as they use the same gateway. If a run is slow, the next jobs
-overtake it in another sandbox.
+Script runs that wait together go one after the other on the same copy, and take effect together. So many clients that
+run scripts on the same key do not hinder each other, as long as they use the same gateway. If a run is slow, the next
+ones overtake it in another sandbox.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ _TOGETHER_BYTES_MAX = 8 * 1024 * 1024
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.001, 0.1
 # A usual run takes milliseconds.
 _SLOW_S = 0.25
-# When a sandbox is killed. Lua itself stops a script after 4 s, if it can. If jobs run together, the others must still
+# When a sandbox is killed. Lua itself stops a script after 4 s, if it can. If runs go together, the others must still
 # have time to run alone.
 _ALONE_S, _TOGETHER_S = 4.2, 1.5
 _LATE = loading("the script or transaction did not take effect in time")
 
 
-class Job(Struct):
+class ScriptRun(Struct):
     """Commands of one client that run with nothing in between.
 
-    `steps` are commands, of which some may be EVAL with the text of its script. `keys` are the keys that they will
-    probably read. `until` is when the client has to get its answer. `watched` are keys that must not have changed
-    before. `runs_alone` is true if it has failed together with others.
+    Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
+    `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
+    `runs_alone` is true if it has failed together with others.
     """
 
     database: int
     protocol: int
-    steps: Sequence[Command]
+    commands: Sequence[Command]
     keys: Sequence[bytes]
     answered: Answered
     until: float
@@ -63,24 +63,24 @@ class Job(Struct):
     runs_alone: bool = False
 
 
-class Steps:
-    """Runs the jobs of the clients that use one access key."""
+class Runner:
+    """Carries out the script runs of the clients that use one access key."""
 
     def __init__(self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries) -> None:
         self._libraries = libraries
         self._store = store
         self._sandboxes = sandboxes
         self._cursors = cursors
-        self._waiting: deque[Job] = deque()
+        self._waiting: deque[ScriptRun] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._next: asyncio.Task[None] | None = None  # the one that takes the next jobs
+        self._next: asyncio.Task[None] | None = None  # the one that takes the next runs
 
-    def run(self, job: Job) -> None:
+    def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
-        if job.until <= loop.time():  # otherwise the jobs that run together with it would have no time either
-            loop.call_soon(job.answered, loading("the store does not answer, and nothing was sent"), NO_REVISION)
+        if run.until <= loop.time():  # otherwise the runs that go together with it would have no time either
+            loop.call_soon(run.answered, loading("the store does not answer, and nothing was sent"), NO_REVISION)
             return
-        self._waiting.append(job)
+        self._waiting.append(run)
         self._go_on()
 
     async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
@@ -96,7 +96,7 @@ class Steps:
         raise CommandError(decoded((refusal(answer) if answer[:1].isalpha() else answer)[1:].rstrip()))
 
     def stop(self) -> None:
-        """Run nothing more, and leave the jobs without an answer."""
+        """Run nothing more, and leave the runs without an answer."""
         self._waiting.clear()
         for task in self._tasks:
             task.cancel()
@@ -108,7 +108,7 @@ class Steps:
             task.add_done_callback(self._tasks.discard)
 
     def _step_aside(self, task: asyncio.Task[object] | None) -> None:
-        """Let another task take the next jobs, if this one was to take them."""
+        """Let another task take the next runs, if this one was to take them."""
         if self._next is task:
             self._next = None
             self._go_on()
@@ -117,69 +117,69 @@ class Steps:
         task = asyncio.current_task()
         try:
             while self._waiting and self._next is task:
-                jobs = self._take()
-                if not await self._run(jobs):
-                    for job in reversed(jobs):
-                        job.runs_alone = True
-                        self._waiting.appendleft(job)
+                runs = self._take()
+                if not await self._run(runs):
+                    for run in reversed(runs):
+                        run.runs_alone = True
+                        self._waiting.appendleft(run)
                     self._go_on()
         finally:
             self._step_aside(task)
 
-    def _take(self) -> list[Job]:
-        """Return the next jobs that may run together."""
+    def _take(self) -> list[ScriptRun]:
+        """Return the next runs that may go together."""
         waiting = self._waiting
-        jobs, size_bytes = [waiting.popleft()], 0
-        while waiting and len(jobs) < _TOGETHER_MAX and not (jobs[0].runs_alone or waiting[0].runs_alone):
-            size_bytes += sum([sum(map(len, step)) for step in waiting[0].steps])
+        runs, size_bytes = [waiting.popleft()], 0
+        while waiting and len(runs) < _TOGETHER_MAX and not (runs[0].runs_alone or waiting[0].runs_alone):
+            size_bytes += sum([sum(map(len, command)) for command in waiting[0].commands])
             if size_bytes > _TOGETHER_BYTES_MAX:
                 break
-            jobs.append(waiting.popleft())
-        return jobs
+            runs.append(waiting.popleft())
+        return runs
 
-    async def _run(self, jobs: list[Job]) -> bool:
-        """Run jobs together, and answer them. Returns False if they have to run alone, because one of them failed."""
-        loop, is_alone = asyncio.get_running_loop(), len(jobs) == 1
-        until = min([job.until for job in jobs])
-        parts = [Part(job.database, job.protocol, job.steps, job.keys) for job in jobs]
+    async def _run(self, runs: list[ScriptRun]) -> bool:
+        """Do runs together, and answer them. Returns False if one has failed: then each has to go alone."""
+        loop, is_alone = asyncio.get_running_loop(), len(runs) == 1
+        until = min([run.until for run in runs])
+        parts = [Part(run.database, run.protocol, run.commands, run.keys) for run in runs]
         attempt = 0
         while loop.time() < until:
             attempt += 1
-            run = Run(self._store.root, self._store.chance.getrandbits(62), parts)
-            done = await self._carry_out(run, until, _ALONE_S if is_alone else _TOGETHER_S)
+            task = Run(self._store.root, self._store.chance.getrandbits(62), parts)
+            done = await self._carry_out(task, until, _ALONE_S if is_alone else _TOGETHER_S)
             if isinstance(done, Failed):
                 if is_alone:
-                    jobs[0].answered(done.reply, NO_REVISION)
+                    runs[0].answered(done.reply, NO_REVISION)
                 return is_alone
             if not isinstance(done, Done):
                 continue
-            watched = (*done.watched, *[one for job in jobs for one in job.watched])
+            watched = (*done.watched, *[one for run in runs for one in run.watched])
             answer, revision = b"", 0
             if done.commands or done.requests > 1 or len(watched) > len(done.watched):
                 # Without commands, this only makes sure that all that was read is of one moment.
-                block = Block(0, 3, tuple(done.commands), watched, done.now_ms, run.seed)
+                block = Block(0, 3, tuple(done.commands), watched, done.now_ms, task.seed)
                 answer, revision = await self._store.ask(block, writes=bool(done.commands), until=until)
             if answer == answers.CHANGED:
-                if not is_alone and any(job.watched for job in jobs):
+                if not is_alone and any(run.watched for run in runs):
                     return False
-                if jobs[0].watched and not await self._is_unchanged(jobs[0].watched, until):
-                    jobs[0].answered(answers.CHANGED, revision)
+                if runs[0].watched and not await self._is_unchanged(runs[0].watched, until):
+                    runs[0].answered(answers.CHANGED, revision)
                     return True
                 await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, self._store.chance.random()))
                 continue
             if answer[:1].isalpha():  # refused: nothing has changed
                 if is_alone:
-                    jobs[0].answered(refusal(answer), revision)
+                    runs[0].answered(refusal(answer), revision)
                 return is_alone
             if revision == NO_REVISION:
-                for job in jobs:
-                    job.answered(answer, revision)
+                for run in runs:
+                    run.answered(answer, revision)
                 return True
-            for job, reply in zip(jobs, done.replies, strict=True):
-                job.answered(reply, revision)
+            for run, reply in zip(runs, done.replies, strict=True):
+                run.answered(reply, revision)
             return True
-        for job in jobs:
-            job.answered(_LATE, NO_REVISION)
+        for run in runs:
+            run.answered(_LATE, NO_REVISION)
         return True
 
     async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from kvstore.gateway.callers import VERSION
-from kvstore.gateway.handlers import HANDLERS, handler
+from kvstore.gateway.commands.client import VERSION
+from kvstore.gateway.connection import HANDLERS, Connection, handler
 from kvstore.gateway.matching import check_patterns, fitting
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import NO_REVISION
@@ -13,36 +11,36 @@ from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.registry import COMMANDS
 
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
-
 _OK = b"+OK\r\n"
 
 
 @handler("INFO", -1, is_local=True)
 def info(connection: Connection, args: Command) -> bytes:
-    gateway = connection.gateway
+    backend, connections = connection.backend, connection.connections
     sections: dict[str, dict[str, object]] = {
         "Server": {
             "redis_version": VERSION,
             "redis_mode": "standalone",
             "arch_bits": 64,
-            "run_id": gateway.run_id,
-            "tcp_port": gateway.address.rpartition(":")[2],
-            "uptime_in_seconds": int(gateway.now() - gateway.started_at),
+            "run_id": backend.run_id,
+            "tcp_port": backend.address.rpartition(":")[2],
+            "uptime_in_seconds": int(backend.now() - backend.started_at),
         },
         "Clients": {
-            "connected_clients": len(gateway.connections),
-            "blocked_clients": sum(one.cancel_wait is not None for one in gateway.connections.values()),
+            "connected_clients": len(connections.by_id),
+            "blocked_clients": sum(one.cancel_wait is not None for one in connections.by_id.values()),
         },
         "Memory": {
             "used_memory": 0,
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
-            "number_of_cached_scripts": gateway.texts.count,
+            "number_of_cached_scripts": backend.texts.count,
         },
         "Persistence": {"loading": 0, "aof_enabled": 1, "aof_last_write_status": "ok"},
-        "Stats": {"total_connections_received": gateway.accepted, "pubsub_channels": len(gateway.channels.channels)},
+        "Stats": {
+            "total_connections_received": connections.accepted,
+            "pubsub_channels": len(backend.channels.channels),
+        },
         "Replication": {"role": "master", "connected_slaves": 0},
         "Cluster": {"cluster_enabled": 0},
     }
@@ -119,7 +117,7 @@ def _get_config(connection: Connection, patterns: Command) -> None:
     def found(reply: bytes, revision: int) -> bytes:
         if revision == NO_REVISION:
             return reply
-        settings = {**_FIXED, **connection.gateway.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
+        settings = {**_FIXED, **connection.backend.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
         names = fitting([text.lower() for text in patterns], [name.encode() for name in settings])
         chosen = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
         return connection.encode({name.encode(): value.encode() for name, value in chosen.items()})
@@ -141,7 +139,7 @@ def _set_config(connection: Connection, args: Command) -> bytes | None:
             raise CommandError(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
     events = given.pop(_EVENTS, None)
     letters = None if events is None else _event_letters(events)
-    connection.gateway.settings.update(given)
+    connection.backend.settings.update(given)
     if letters is None:
         return _OK
     connection.run([b"_SET_EVENTS", letters.encode()], lambda reply, _: reply, writes=True)
@@ -205,7 +203,7 @@ def command(connection: Connection, args: Command) -> bytes:
 @handler("WAIT", 3, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
     """Returns how many other nodes surely have all writes of the client: a write is answered when a majority has it."""
-    return connection.encode(connection.gateway.replicas)
+    return connection.encode(connection.backend.replicas)
 
 
 @handler("ROLE", 1, is_local=True)
@@ -228,7 +226,7 @@ def bgsave(connection: Connection, args: Command) -> bytes:
 
 @handler("LASTSAVE", 1, is_local=True)
 def lastsave(connection: Connection, args: Command) -> bytes:
-    return connection.encode(connection.gateway.wall_s())
+    return connection.encode(connection.backend.wall_s())
 
 
 @handler("SENTINEL", -2, is_local=True, subcommands="GET-MASTER-ADDR-BY-NAME MASTER MASTERS REPLICAS SENTINELS")
@@ -245,7 +243,7 @@ def sentinel(connection: Connection, args: Command) -> bytes:
         "name": name.decode(errors="replace"),
         "ip": host,
         "port": port,
-        "runid": connection.gateway.run_id,
+        "runid": connection.backend.run_id,
         "flags": "master",
         "num-slaves": "0",
         "num-other-sentinels": "2",

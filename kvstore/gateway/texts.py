@@ -1,4 +1,4 @@
-"""EVAL, EVALSHA and SCRIPT.
+"""The texts of scripts, for EVALSHA.
 
 Each gateway remembers the scripts that it has run, by their SHA-1. SCRIPT LOAD also writes the script to the store, so
 all gateways know it, also after a restart. A client that gets `NOSCRIPT` sends the whole script again.
@@ -12,26 +12,19 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 from hashlib import sha1
-from typing import TYPE_CHECKING
 
 from kvstore.client.client import Client
-from kvstore.gateway.handlers import handler
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runs import NO_SCRIPT, keys_of
-from kvstore.gateway.steps import Job
-from kvstore.redis.errors import CommandError, wrong_count
-from kvstore.redis.reply import error
-
-if TYPE_CHECKING:
-    from kvstore.gateway.connection import Connection
+from kvstore.gateway.runs import CALL_FUNCTIONS
 
 # Programs have some tens of scripts of about a kilobyte.
 _REMEMBERED_MAX, _REMEMBERED_BYTES_MAX = 10_000, 64 * 1024 * 1024
 # Every client that may run scripts may load them, even one that may write no key.
 # Without a limit, it could fill the store.
 _STORED_MAX = 1_000
-_BY_SHA = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
-RUN_SCRIPTS = frozenset({b"EVAL", b"EVAL_RO", *_BY_SHA})
+BY_SHA = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
+_RUN_SCRIPTS = frozenset({b"EVAL", b"EVAL_RO", *BY_SHA})
+RUN_LUA = _RUN_SCRIPTS | CALL_FUNCTIONS
 
 
 class Texts:
@@ -90,81 +83,19 @@ def _sha_of(text: bytes) -> bytes:
     return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
-async def with_texts(texts: Texts, steps: Sequence[Command]) -> list[Command]:
+async def with_texts(texts: Texts, commands: Sequence[Command]) -> list[Command]:
     """Return the commands with the text of each script, where there was only its SHA-1.
 
     If a script is unknown, its command stays as it is, and gets `NOSCRIPT` when it runs. Raises `KvError`.
     """
     found = []
-    for args in steps:
-        name = _BY_SHA.get(args[0].upper())
+    for args in commands:
+        name = BY_SHA.get(args[0].upper())
         if name is not None:
             text = await texts.find(args[1])
             found.append(args if text is None else [name, text, *args[2:]])
         else:
-            if args[0].upper() in RUN_SCRIPTS:
+            if args[0].upper() in _RUN_SCRIPTS:
                 texts.remember(args[1])
             found.append(args)
     return found
-
-
-@handler("EVAL", -3)
-@handler("EVAL_RO", -3)
-@handler("EVALSHA", -3)
-@handler("EVALSHA_RO", -3)
-def run_script(connection: Connection, args: Command) -> bytes | None:
-    keys, texts = keys_of(args), connection.gateway.texts
-
-    def run(steps: Sequence[Command]) -> None:
-        database, protocol, until = connection.database, connection.protocol, connection.until
-        connection.run_steps(Job(database, protocol, steps, keys, connection.answer_at, until))
-
-    name = _BY_SHA.get(args[0].upper())
-    if name is None:
-        texts.remember(args[1])
-        run([args])
-    elif (text := texts.known(args[1])) is not None:
-        run([[name, text, *args[2:]]])
-    else:
-
-        async def find() -> bytes | None:
-            steps = await with_texts(texts, [args])
-            if steps == [args]:
-                raise CommandError(NO_SCRIPT)
-            run(steps)
-            return None
-
-        connection.work(find())
-    return None
-
-
-@handler("SCRIPT", -2, subcommands="EXISTS FLUSH KILL LOAD")
-def script(connection: Connection, args: Command) -> bytes | None:
-    texts, what = connection.gateway.texts, args[1].upper()
-
-    async def load() -> bytes:
-        await connection.gateway.steps_of(connection.store).check(args[2], connection.until, is_library=False)
-        return connection.encode(await texts.load(args[2]))
-
-    async def exist() -> bytes:
-        return connection.encode([int(await texts.find(sha) is not None) for sha in args[2:]])
-
-    async def flush() -> bytes:
-        await texts.forget_all(connection.store.client)
-        return connection.encode("OK")
-
-    if what == b"LOAD" and len(args) == 3:
-        connection.work(load())
-    elif what == b"EXISTS" and len(args) > 2:
-        connection.work(exist())
-    elif what == b"FLUSH" and (len(args) == 2 or (len(args) == 3 and args[2].upper() in (b"ASYNC", b"SYNC"))):
-        connection.work(flush())
-    elif what == b"KILL" and len(args) == 2:
-        return error("NOTBUSY No scripts in execution right now.")
-    elif what in (b"LOAD", b"EXISTS", b"KILL"):
-        raise wrong_count(f"script|{what.decode().lower()}")
-    elif what == b"FLUSH":
-        raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-    else:
-        raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try SCRIPT HELP.")
-    return None
