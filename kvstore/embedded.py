@@ -19,9 +19,9 @@ from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
 from kvstore.client.connection import ConnectionEvents
-from kvstore.client.sinks import Sink, Sinks
+from kvstore.client.loop_state import LoopState, at_end_of_loop
+from kvstore.client.receivers import Receiver, Receivers
 from kvstore.client.sync import DualClient, SyncClient
-from kvstore.client.wiring import Wiring, at_end_of_loop
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.limits import EMBEDDED_NODE, QUOTA_BYTES
@@ -87,7 +87,7 @@ class EmbeddedClient(DualClient):
             if self._end_of_home is not None:
                 await self._end_of_home.aclose()
 
-    def _wire(self, loop: asyncio.AbstractEventLoop) -> Wiring:
+    def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
         if self._connector_here.node is None and not self._closed:
             raise Unavailable(
                 "this store is not open in this process: use `async with kvstore.open_embedded(path) as kv`, or write "
@@ -96,7 +96,7 @@ class EmbeddedClient(DualClient):
             )
         if self._home is not None and self._home is not loop:
             raise self._not_here()
-        return super()._wire(loop)
+        return super()._enter_loop(loop)
 
     def _not_here(self) -> RuntimeError:
         home = "an event loop that has closed" if self._home and self._home.is_closed() else "another event loop"
@@ -210,8 +210,8 @@ class EmbeddedClient(DualClient):
 
     async def _close_store(self) -> None:
         """Close the store, but not the client. The client can open the store again, also on another loop."""
-        if self._wiring is not None:
-            await self._wiring.close()
+        if self._state is not None:
+            await self._state.close()
         node, self._connector_here.node = self._connector_here.node, None
         scheduler, self._scheduler = self._scheduler, None
         self._home = self._end_of_home = None
@@ -277,16 +277,16 @@ class EmbeddedChannel:
         self._events = events
         self._ended = ended
         self._loop = asyncio.get_running_loop()
-        self._sinks = Sinks()
+        self._receivers = Receivers()
         self._sending = False
         self._closed = False
         self.actor = 1  # the node itself: the program that has opened a store may do everything
 
-    def send(self, frame: ClientFrame, sink: Sink) -> None:
+    def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._closed:
-            self._loop.call_soon(sink.on_lost)
+            self._loop.call_soon(receiver.on_lost)
             return
-        self._sinks.add(frame, sink)
+        self._receivers.add(frame, receiver)
         self.tell(frame)
 
     def tell(self, frame: ClientFrame) -> None:
@@ -296,7 +296,7 @@ class EmbeddedChannel:
             self._sending = False
 
     def forget(self, frame_id: int) -> None:
-        self._sinks.forget(frame_id)
+        self._receivers.forget(frame_id)
 
     @property
     def silent(self) -> bool:
@@ -333,13 +333,13 @@ class EmbeddedChannel:
 
     def _deliver(self, frame: ServerFrame) -> None:
         if not self._closed:
-            self._sinks.deliver(frame)
+            self._receivers.deliver(frame)
 
     def _end(self, reason: str) -> None:
         self._ended(self)
         self._node.gone(self)
         self._events.on_closed(reason, "")
-        self._sinks.lose()
+        self._receivers.lose()
 
 
 class LibraryLog:

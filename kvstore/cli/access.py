@@ -23,12 +23,11 @@ from kvstore.cli.options import (
     output_option,
 )
 from kvstore.cli.text import as_json, check_output, for_people, print_json, print_result, print_table, say, to_bytes
-from kvstore.client.access import new_secret
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, AccessKey
-from kvstore.protocol.secret import hash_of
+from kvstore.protocol.secret import hash_of, new_secret
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -1,11 +1,15 @@
-"""Checks of the arguments of a call: keys, values, numbers and ranges. `seconds.py` checks durations.
+"""Checks of the arguments of a call: keys, values, numbers, ranges, and durations in seconds.
 
-An argument of a wrong type raises a `TypeError` that names it, before anything is sent.
+An argument of a wrong type raises a `TypeError` that names it. A number out of its bounds (nan also) raises a
+`ValueError`. Both come before anything is sent.
 """
 
 from __future__ import annotations
 
-from kvstore.protocol.model import prefix_end
+from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, prefix_end
+
+# No caller waits through a longer outage, and a forgotten call does not live for ever.
+TIMEOUT_MAX_S = 3600.0
 
 
 def check_bytes(name: str, value: object) -> None:
@@ -29,3 +33,35 @@ def bounds(start: bytes, end: bytes | None, prefix: bytes | None) -> tuple[bytes
     if end is not None:
         check_bytes("end", end)
     return start, end
+
+
+def checked_timeout(timeout: float) -> float:
+    """Return the timeout of a call, in seconds, if it is valid."""
+    _check_number("timeout", timeout)
+    if not 0 < timeout <= TIMEOUT_MAX_S:
+        raise ValueError(f"a timeout must be above 0 and at most {TIMEOUT_MAX_S:.0f} seconds, not {timeout!r}")
+    return timeout
+
+
+def ttl_ms(ttl_s: float) -> int:
+    """Return a lease's time to live in whole milliseconds."""
+    _check_number("ttl_s", ttl_s)
+    if not LEASE_TTL_MS_MIN <= ttl_s * 1000 <= LEASE_TTL_MS_MAX:
+        least_s, most_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
+        raise ValueError(f"a lease must live at least {least_s:g} and at most {most_s:.0f} seconds, not {ttl_s!r}")
+    return round(ttl_s * 1000)
+
+
+def checked_wait(wait_s: float | None) -> float | None:
+    """Return how many seconds to wait, if that is valid. None means: without a limit."""
+    if wait_s is None:
+        return None
+    _check_number("wait_s", wait_s)
+    if not wait_s >= 0:
+        raise ValueError(f"wait_s must be 0 or more, not {wait_s!r}")
+    return wait_s
+
+
+def _check_number(name: str, value: object) -> None:
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise TypeError(f"{name} must be a number, not {type(value).__name__}")

@@ -197,7 +197,7 @@ class Call:
         note = "; ".join(filter(None, notes))
         return f"{what} ({note})" if note else what
 
-    # --- sink ---------------------------------------------------------------------------------------------------------
+    # --- receiver -----------------------------------------------------------------------------------------------------
 
     def on_frame(self, frame: ServerFrame) -> None:
         if self._over:

@@ -4,34 +4,47 @@ This module turns calls into requests, and answers into return values. The rest 
 to ask, `call.py` sends requests and repeats them, `session.py` makes writes take effect once, `transaction.py` has
 optimistic transactions.
 
-A client can be used on several event loops. It has connections and a session for each of them (`wiring.py`). After a
-fork, the child begins with connections and a session of its own. A watch, lease or lock belongs to the loop on which it
-was begun.
+A client can be used on several event loops. It has connections and a session for each of them (`loop_state.py`). After
+a fork, the child begins with connections and a session of its own. A watch, lease or lock belongs to the loop on which
+it was begun.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
+import random
+from asyncio import get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from inspect import isawaitable
-from typing import Literal, TypeVar
+from typing import Literal, TypeVar, cast
 
-from kvstore.client.access import AccessCalls
-from kvstore.client.arguments import bounds, check_bytes, check_int
+from kvstore.client.arguments import bounds, check_bytes, check_int, checked_timeout, ttl_ms
+from kvstore.client.call import AdminCall, Call, ReadCall
+from kvstore.client.cluster_file import ClusterFile
+from kvstore.client.connection import Connector
+from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
+from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.pool import Route
-from kvstore.client.requests import expect
-from kvstore.client.seconds import ttl_ms
+from kvstore.client.session import WriteCall
+from kvstore.client.tls import ClientTls
 from kvstore.client.transaction import Transaction, key_after
+from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
 from kvstore.protocol import codec, limits, model
-from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.errors import InternalError, Refused, Unavailable
 from kvstore.protocol.model import (
+    ANYBODY,
+    AccessKey,
+    AccessList,
     Add,
     AddResult,
+    AddSecret,
     BackupResult,
+    CommandsResult,
     Compact,
     CompactResult,
     Compare,
@@ -40,13 +53,16 @@ from kvstore.protocol.model import (
     DescribeLease,
     DigestResult,
     DoneResult,
+    EndSecret,
     ExportPage,
     GrantLease,
     KeepLease,
     LeaseList,
     LeaseResult,
     LeaseStatus,
+    ListAccess,
     ListLeases,
+    ListRevoked,
     Member,
     NodeStatus,
     Operation,
@@ -55,14 +71,20 @@ from kvstore.protocol.model import (
     Range,
     RangeResult,
     Record,
+    RemoveAccess,
+    RevokeCertificates,
+    RevokedList,
     RevokeLease,
+    SetAccess,
     SortBy,
     Txn,
     TxnResult,
     prefix_end,
 )
+from kvstore.protocol.secret import check_secret, hash_of, new_secret
 from kvstore.system.backoff import backoff_s
 from kvstore.system.installed import not_installed
+from kvstore.system.paths import absolute_path
 
 Level = Literal["linearizable", "local"]
 # For each level: its number in a request, and the nodes that may answer.
@@ -79,9 +101,10 @@ TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
 SCAN_PAGE_RECORDS = 1000
 
 _T = TypeVar("_T")
+_log = logging.getLogger("kvstore")
 
 
-class Client(AccessCalls):
+class Client:
     """The calls of a store, for asyncio. `kvstore.connect` and `kvstore.open_embedded` return a client.
 
         async with kvstore.connect("127.0.0.1:7421") as kv:
@@ -102,6 +125,70 @@ class Client(AccessCalls):
     """
 
     # --- life ---------------------------------------------------------------------------------------------------------
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout_s: float = 5.0,
+        cluster_id: str = "",
+        cluster_file: str = "",
+        credentials: Credentials | None = None,
+        connector: Connector | None = None,
+        tls: ClientTls | None = None,
+        chance: random.Random | None = None,
+    ) -> None:
+        """Make a client, without connecting. `credentials` are its access key. With `tls`, its connections are
+        encrypted. `connector` and `chance` (for random waits) are for embedded stores and tests."""
+        self._endpoints = tuple(endpoints)
+        self._timeout_s = checked_timeout(timeout_s)
+        self._cluster_id = cluster_id
+        self._cluster_file = ClusterFile(absolute_path(cluster_file)) if cluster_file else None
+        self._credentials = credentials
+        self._connector = connector
+        self._tls = tls
+        self._chance = chance
+        self._cluster_met = ""  # the id of the cluster that answered last
+        self._revision = 0
+        self._closed = False
+        self._state: LoopState | None = None  # of the loop that called last
+        self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
+        tell_of_forks(self)
+
+    async def start(self) -> None:
+        """Begin to connect, without waiting for it.
+
+        You rarely need this: the first call also does it. After `close`, a client can be used again only if it is
+        started again. `async with` and `with` do that.
+        """
+        self._closed = False
+        self._loop_state().pool.seek()
+
+    async def close(self) -> None:
+        """Close the session and all connections. May be called twice.
+
+        A call that still waits for its answer raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it is
+        a write that a node may have received.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        states, self._states, self._state = self._states, {}, None
+        here = states.pop(asyncio.get_running_loop(), None)
+        elsewhere = [
+            asyncio.wrap_future(asyncio.run_coroutine_threadsafe(state.close(), loop))
+            for loop, state in states.items()
+            if loop.is_running()
+        ]
+        if here is not None:
+            await here.close()
+        if elsewhere:  # a loop that is ending may never do it
+            await asyncio.wait(elsewhere, timeout=2 * CLOSE_TIMEOUT_S)
+
+    @property
+    def revision(self) -> int:
+        """The newest revision that this client has seen in an answer. `local` reads never return an older state."""
+        return self._revision
 
     async def __aenter__(self) -> Client:
         await self.start()
@@ -552,10 +639,10 @@ class Client(AccessCalls):
         if not puts and not deletes:
             raise ValueError("a watch needs puts, deletes, or both")
         limits.check_watch(start, end, from_revision, model.WATCH_WINDOW_BYTES_MAX)
-        wiring = self._wired()
+        state = self._loop_state()
         what = What(start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future))
-        stream = Stream(wiring.loop, wiring.pool, wiring.chance, what, self._timeout(timeout), wiring.streams.pop)
-        wiring.streams[stream] = None
+        stream = Stream(state.loop, state.pool, state.chance, what, self._timeout(timeout), state.streams.pop)
+        state.streams[stream] = None
         stream.begin()
         return Watch(stream, marks)
 
@@ -622,7 +709,7 @@ class Client(AccessCalls):
 
         The more attempts there were, the longer the wait may be, up to 0.25 seconds.
         """
-        chance = self._wired().chance.random()
+        chance = self._loop_state().chance.random()
         await asyncio.sleep(backoff_s(attempt, TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S, chance))
 
     # --- the cluster --------------------------------------------------------------------------------------------------
@@ -682,9 +769,308 @@ class Client(AccessCalls):
         """
         return await self._admin(lambda id: codec.TransferLeader(id, name), timeout)
 
+    # --- access keys and certificates ---------------------------------------------------------------------------------
+
+    async def access_add(
+        self,
+        name: str,
+        *,
+        read: Sequence[bytes] = (),
+        write: Sequence[bytes] = (),
+        admin: bool = False,
+        secret: str = "",
+        certificate: bool = False,
+        timeout: float | None = None,
+    ) -> str:
+        """Create an access key, and return its secret. The store keeps only a hash of it, so it cannot be read again.
+
+            secret = await kv.access_add("shop", read=[b"user/", b"order/"], write=[b"order/"])
+
+        - `read`, `write`: the prefixes of the records that the key may read, and may write. `b""` is every record. A
+          key that changes numbers or deletes also needs to read.
+        - `admin`: the key may do everything. The first access key must be an admin key, and from then on every client
+          needs a key.
+        - `secret`: a secret of your own choice, at least 32 random characters. Without it, the client makes one.
+        - `certificate`: make no secret, and return "". Only a client certificate with this name proves the key.
+
+        The name `anybody` is for clients that show no key. It has no secret either.
+
+        Raises `Refused` with the code `access_key_exists`, `admin_key_needed` or `too_many_access_keys`.
+        """
+        secret = "" if certificate or name == ANYBODY else check_secret(secret or new_secret())
+        hashed = hash_of(secret) if secret else b""
+        request = SetAccess(name, True, _prefixes(read), _prefixes(write), bool(admin), hashed)
+        expect(await self._write(request, timeout), DoneResult)
+        return secret
+
+    async def access_change(
+        self,
+        name: str,
+        *,
+        read: Sequence[bytes] | None = None,
+        write: Sequence[bytes] | None = None,
+        admin: bool | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Change the rights of an access key. A right that is not named stays as it is.
+
+            await kv.access_change("shop", read=[b"order/"])
+
+        A right that was taken away is gone for every request that comes after this call. Watches that needed it end.
+
+        Raises `Refused` with the code `access_key_unknown` or `admin_key_needed`.
+        """
+        request = SetAccess(
+            name,
+            False,
+            None if read is None else _prefixes(read),
+            None if write is None else _prefixes(write),
+            None if admin is None else bool(admin),
+        )
+        expect(await self._write(request, timeout), DoneResult)
+
+    async def access_remove(self, name: str, *, timeout: float | None = None) -> None:
+        """Remove an access key. Every node refuses it from then on, and ends its connections and watches.
+
+            await kv.access_remove("shop")
+
+        The last admin key cannot be removed. Raises `Refused` with the code `access_key_unknown` or `admin_key_needed`.
+        """
+        expect(await self._write(RemoveAccess(name), timeout), DoneResult)
+
+    async def access_rotate(
+        self, name: str, *, overlap_s: float, secret: str = "", timeout: float | None = None
+    ) -> str:
+        """Give an access key a new secret, and return it. The old one stays valid for `overlap_s` seconds.
+
+            secret = await kv.access_rotate("shop", overlap_s=24 * 3600)
+
+        `access_end_secret` ends the old secret earlier. `secret` is that of `access_add`.
+
+        Raises `Refused` with the code `access_key_unknown`, or `access_key_rotating` if two secrets are valid already.
+        """
+        secret = check_secret(secret or new_secret())
+        request = AddSecret(name, hash_of(secret), ttl_ms(overlap_s))
+        expect(await self._write(request, timeout), DoneResult)
+        return secret
+
+    async def access_end_secret(self, name: str, number: int, *, timeout: float | None = None) -> None:
+        """End one of the two secrets of an access key. `number` is that of the secret in `access_list`. The other one
+        stays valid.
+
+        Raises `Refused` with the code `access_key_unknown`, or `invalid_request` if there is only one secret.
+        """
+        expect(await self._write(EndSecret(name, number), timeout), DoneResult)
+
+    async def access_list(self, *, timeout: float | None = None) -> tuple[AccessKey, ...]:
+        """Return all access keys, in the order of their names. If there is none, every client may do everything.
+
+        `timeout` is for each thousand keys.
+        """
+        found: list[AccessKey] = []
+        more = True
+        while more:
+            request = ListAccess(found[-1].name if found else "")
+            page = expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), AccessList)
+            found += page.keys
+            more = page.more
+        return tuple(found)
+
+    async def certificates_revoke(self, name: str, before_s: int, *, timeout: float | None = None) -> None:
+        """Revoke all certificates with this name that were made before `before_s`, in seconds since 1970.
+
+            await kv.certificates_revoke("laptop", math.ceil(time.time()))
+
+        Every node refuses them as soon as it has applied this, and ends their connections. Later certificates with the
+        same name are valid. With `before_s=0`, none of this name is revoked any more.
+
+        Unlike `kvstore certs revoke`, this does not ask whether you or a member still use such a certificate. Raises
+        `Refused` with the code `too_many_revocations`.
+        """
+        expect(await self._write(RevokeCertificates(name, before_s), timeout), DoneResult)
+
+    async def certificates_revoked(self, *, timeout: float | None = None) -> dict[str, int]:
+        """Return for each name the time before which its certificates are revoked, in seconds since 1970."""
+        result = await self._read(ListRevoked(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+        return expect(result, RevokedList).before_s
+
+    # --- one request: check it, encode it, send it --------------------------------------------------------------------
+
+    def _timeout(self, timeout: float | None) -> float:
+        return self._timeout_s if timeout is None else checked_timeout(timeout)
+
+    async def _write(self, request: model.Mutation, timeout: float | None) -> object:
+        return await self._answer(self._begin_write(request, timeout))
+
+    def _begin_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
+        body = _encode(request)
+        limits.check_mutation(request, len(body))
+        state = self._loop_state()
+        loop = state.loop
+        call = WriteCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), body, state.sessions)
+        state.sessions.submit(call)
+        return call
+
+    async def _read(
+        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
+    ) -> object:
+        return await self._answer(self._begin_read(request, level, revision, timeout, route, address))
+
+    def _begin_read(
+        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
+    ) -> ReadCall:
+        body = _encode(request)
+        limits.check_read(request, len(body))
+        state = self._loop_state()
+        loop = state.loop
+        # Taken now: answers that come while this read waits must not make it wait for more.
+        is_of_now = level == codec.ReadLevel.LOCAL and type(request) is not model.Export
+        least = max(self._revision, revision) if is_of_now else 0
+        deadline = loop.time() + self._timeout(timeout)
+        call = ReadCall(state.dispatcher, loop, deadline, body, level, least, route, address)
+        state.dispatcher.submit_read(call)
+        return call
+
+    async def _read_at(self, request: Range, timeout: float | None) -> RangeResult:
+        """Read at a revision that a linearizable read has returned. It is committed and never changes, so every node
+        that has reached it gives the same answer, without asking a majority. The leader has reached it; a replica may
+        lag."""
+        result = await self._read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
+        return expect(result, RangeResult)
+
+    def run_commands(
+        self, request: model.RunCommands, *, writes: bool, timeout: float | None = None
+    ) -> asyncio.Future[CommandsResult]:
+        """Run Redis commands (`kvstore redis` does). Returns a future and no coroutine, because that is faster.
+
+        `writes` is whether one of the commands may change something. The future raises what every call raises.
+        """
+        call: Call
+        if writes:
+            call = self._begin_write(request, timeout)
+        else:
+            call = self._begin_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+        return cast("asyncio.Future[CommandsResult]", call.future)
+
+    async def _answer(self, call: Call) -> object:
+        try:
+            result = await call.future
+        except asyncio.CancelledError:
+            call.drop()
+            raise
+        revision: int = getattr(result, "revision", 0)
+        if revision > self._revision:
+            self._revision = revision
+        return result
+
+    async def _status(self, address: str, digest: bool, timeout: float | None) -> NodeStatus:
+        state = self._loop_state()
+        call = AdminCall(
+            state.dispatcher,
+            state.loop,
+            state.loop.time() + self._timeout(timeout),
+            lambda id: codec.StatusRequest(id, digest),
+            changes=False,
+            address=address,
+        )
+        state.dispatcher.submit(call)
+        return expect(await self._answer(call), codec.StatusAnswer).status
+
+    async def _admin(self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None) -> tuple[Member, ...]:
+        state = self._loop_state()
+        loop = state.loop
+        call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, changes=True)
+        state.dispatcher.submit(call)
+        return expect(await self._answer(call), codec.AdminAnswer).members
+
+    async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
+        if request.revision:
+            return await self._read_at(request, timeout)
+        return expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), RangeResult)
+
+    async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult:
+        return expect(await self._write(request, timeout), TxnResult)
+
+    # --- event loops --------------------------------------------------------------------------------------------------
+
+    def _loop_state(self) -> LoopState:
+        """Return the parts that belong to the running loop. Raises `Unavailable` (`closed`)."""
+        state = self._state
+        if state is not None and state.loop is get_running_loop() and not state.closed:
+            return state
+        return self._enter_loop(get_running_loop())
+
+    def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
+        """Find or make the parts for `loop`, which is not the loop of the last call."""
+        if self._closed:
+            raise client_closed()
+        for ended in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
+            self._states.pop(ended, None)
+        state = self._states.get(loop)
+        if state is None:
+            state = self._states[loop] = LoopState(
+                loop,
+                self._endpoints,
+                timeout_s=self._timeout_s,
+                cluster_id=self._cluster_id,
+                cluster_file=self._cluster_file,
+                credentials=self._credentials,
+                connector=self._connector,
+                tls=self._tls,
+                chance=self._chance,
+                joined=self._joined,
+            )
+        self._state = state
+        return state
+
+    def _joined(self, cluster_id: str) -> bool:
+        """Note which cluster has answered. Returns True if it is not the one that answered before. Then the revisions
+        that the old cluster returned mean nothing any more."""
+        before, self._cluster_met = self._cluster_met, cluster_id
+        if not before or before == cluster_id:
+            return False
+        self._revision = 0
+        _log.warning(
+            "cluster %s has taken the place of cluster %s, and this client now uses it%s",
+            cluster_id,
+            before,
+            "" if self._cluster_file else "; to refuse other clusters, pass cluster_id or cluster_file",
+        )
+        return True
+
+    def _forked(self) -> object:
+        """Forget the parts that belong to the parent process. Returns them."""
+        states, self._states, self._state = self._states, {}, None
+        return states
+
 
 def _level(level: str) -> tuple[int, Route]:
     try:
         return _LEVELS[level]
     except (KeyError, TypeError):
         raise ValueError(f"level must be 'linearizable' or 'local', not {level!r}") from None
+
+
+def client_closed() -> Unavailable:
+    """Return the error for a call on a client that is closed."""
+    return Unavailable("this client is closed; to open it again, use `async with` or `with`", code="closed")
+
+
+def expect(result: object, kind: type[_T]) -> _T:
+    """Return `result`, which has to be of this type. Raises `InternalError`."""
+    if not isinstance(result, kind):
+        raise InternalError(f"the server answered with {type(result).__name__} instead of {kind.__name__}")
+    return result
+
+
+def _encode(request: model.Mutation | model.Read) -> bytes:
+    try:
+        return codec.encode_request(request)
+    except (OverflowError, RecursionError) as error:
+        raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
+
+
+def _prefixes(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:
+    for prefix in prefixes:
+        check_bytes("prefix", prefix)
+    return tuple(dict.fromkeys(prefixes))

@@ -6,11 +6,11 @@ fixed:
 
 - Each `connect` ends with exactly one `on_failed`, or with one `on_open` that is followed by exactly one `on_closed`.
   This also holds if something unforeseen fails: the address is not tried again before the end is reported.
-- Each frame that was sent ends with exactly one call of its sink, `on_frame` or `on_lost`, unless it was forgotten
+- Each frame that was sent ends with exactly one call of its receiver, `on_frame` or `on_lost`, unless it was forgotten
   first. Only a `Watch` gets many frames.
-- `on_closed` comes before the `on_lost` of the frames that still had no answer. So a sink that wants to send again does
-  not get the closed channel.
-- A sink is never called before `send` returns. So an answer cannot come before the sender has made its notes.
+- `on_closed` comes before the `on_lost` of the frames that still had no answer. So a receiver that wants to send again
+  does not get the closed channel.
+- A receiver is never called before `send` returns. So an answer cannot come before the sender has made its notes.
 
 `protocol.py` handles the bytes of a TCP connection, and `tls.py` encrypts them.
 """
@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from kvstore.client.protocol import SILENCE_S, ClientProtocol
-from kvstore.client.sinks import Sink
+from kvstore.client.receivers import Receiver
 from kvstore.client.tls import ClientTls
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.codec import ClientFrame
@@ -41,8 +41,8 @@ class Channel(Protocol):
     """An open connection to one node. The sender chooses the frame ids. No two frames that wait for an answer have the
     same id."""
 
-    def send(self, frame: ClientFrame, sink: Sink) -> None:
-        """Send a frame. Its answer, or the end of the channel, goes to `sink`."""
+    def send(self, frame: ClientFrame, receiver: Receiver) -> None:
+        """Send a frame. Its answer, or the end of the channel, goes to `receiver`."""
 
     def tell(self, frame: ClientFrame) -> None:
         """Send a frame that has no answer."""

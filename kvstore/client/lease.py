@@ -22,8 +22,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Protocol
 
+from kvstore.client.arguments import TIMEOUT_MAX_S, ttl_ms
 from kvstore.client.blocks import AsyncBlock
-from kvstore.client.seconds import TIMEOUT_MAX_S, ttl_ms
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
 

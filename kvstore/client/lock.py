@@ -38,9 +38,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from kvstore.client.arguments import TIMEOUT_MAX_S, checked_wait, ttl_ms
 from kvstore.client.blocks import AsyncBlock
 from kvstore.client.lease import Lease, LeaseCalls
-from kvstore.client.seconds import TIMEOUT_MAX_S, checked_wait, ttl_ms
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import (

@@ -1,4 +1,4 @@
-"""Frames over one TCP connection. Each answer goes to the sink of the frame with the same id.
+"""Frames over one TCP connection. Each answer goes to the receiver of the frame with the same id.
 
 An answer is a callback: a request needs no task and no future here. All frames that are sent in one turn of the loop
 leave in one write. If the transport is full, they wait here. `session.py` and `call.py` limit their number.
@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable
 from typing import cast
 
-from kvstore.client.sinks import Sink, Sinks
+from kvstore.client.receivers import Receiver, Receivers
 from kvstore.protocol import codec
 from kvstore.protocol.codec import ClientFrame, Failure, ServerFrame, StatusRequest
 from kvstore.protocol.errors import KvError, Refused
@@ -32,7 +32,7 @@ IDLE_LOOKS_MAX = 4
 
 
 class _SignOfLife:
-    """The sink of the probe. It ignores the answer: any frame at all shows that the node is alive."""
+    """The receiver of the probe. It ignores the answer: any frame at all shows that the node is alive."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
 
@@ -61,7 +61,7 @@ class ClientProtocol(asyncio.Protocol):
         self._silent = silent
         self._silence_s = silence_s
         self._reader = codec.FrameReader()
-        self._sinks = Sinks()
+        self._receivers = Receivers()
         self._out: list[bytes] = []
         self._flush_scheduled = False
         self._writable = True
@@ -77,12 +77,12 @@ class ClientProtocol(asyncio.Protocol):
 
     # --- the channel --------------------------------------------------------------------------------------------------
 
-    def send(self, frame: ClientFrame, sink: Sink) -> None:
+    def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._transport is None or self._reason:
             # The connection has ended, and the pool does not know yet. Nothing was sent, but "lost" is never wrong.
-            self._loop.call_soon(sink.on_lost)
+            self._loop.call_soon(receiver.on_lost)
             return
-        self._sinks.add(frame, sink)
+        self._receivers.add(frame, receiver)
         self.tell(frame)
         if self._watch is None:
             self._heard = False
@@ -98,7 +98,7 @@ class ClientProtocol(asyncio.Protocol):
             self._loop.call_soon(self._flush)
 
     def forget(self, frame_id: int) -> None:
-        self._sinks.forget(frame_id)
+        self._receivers.forget(frame_id)
 
     @property
     def silent(self) -> bool:
@@ -123,7 +123,7 @@ class ClientProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._heard = True
-        deliver = self._sinks.deliver
+        deliver = self._receivers.deliver
         decode = codec.decode_server_frame
         try:
             for body in self._reader.feed(data):
@@ -145,7 +145,7 @@ class ClientProtocol(asyncio.Protocol):
             self._reason, self._code = error.message, error.code
         self._reason = self._reason or (str(error) if error else "the node closed the connection")
         self._lost(self, self._reason, self._code)
-        self._sinks.lose()
+        self._receivers.lose()
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -167,8 +167,8 @@ class ClientProtocol(asyncio.Protocol):
 
     def _look(self) -> None:
         """Check whether the node is silent."""
-        sinks = self._sinks
-        if not (sinks.calls or sinks.watches) or self._transport is None:
+        receivers = self._receivers
+        if not (receivers.calls or receivers.watches) or self._transport is None:
             self._watch = None
             return
         unsent_bytes = self._transport.get_write_buffer_size()
@@ -179,7 +179,7 @@ class ClientProtocol(asyncio.Protocol):
         written_bytes, self._written_bytes = self._written_bytes, 0
         if self._heard or (waited_bytes and unsent_bytes < waited_bytes + written_bytes):
             self._silent_looks = self._idle_looks = 0
-        elif not sinks.calls:
+        elif not receivers.calls:
             # The node owes nothing to watches. After a probe it owes an answer, and the next checks count.
             self._idle_looks += 1
             if self._idle_looks >= IDLE_LOOKS_MAX:

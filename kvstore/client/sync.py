@@ -26,13 +26,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
-from kvstore.client.client import TRANSACTION_ATTEMPTS, Client
+from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.transaction import Transaction
 from kvstore.client.watch import Watch
-from kvstore.client.wiring import client_closed
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Event, TxnResult
 

@@ -263,7 +263,7 @@ class Stream:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    # --- sink ---------------------------------------------------------------------------------------------------------
+    # --- receiver -----------------------------------------------------------------------------------------------------
 
     def on_frame(self, frame: ServerFrame) -> None:
         if self._link is None:

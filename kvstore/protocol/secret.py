@@ -1,13 +1,21 @@
-"""The secret of an access key: its form, and its hash."""
+"""The secret of an access key: how it is made, its form, and its hash."""
 
 from __future__ import annotations
 
 import hashlib
 import re
+import secrets
 
 # These characters need no quotes in a URL, a shell or a file. 32 random ones cannot be guessed, also not from the hash.
 _SECRET = re.compile(r"[A-Za-z0-9_.~-]{32,256}")
 _LIKE_A_SECRET = re.compile(r"[A-Za-z0-9_.~-]{32,}")
+# A secret has 256 random bits. So nobody can guess it, also not from its hash.
+_SECRET_BYTES = 32
+
+
+def new_secret() -> str:
+    """Return a new random secret. It needs no quotes in a URL, a shell or a file."""
+    return secrets.token_urlsafe(_SECRET_BYTES)
 
 
 def check_secret(secret: str) -> str:

@@ -33,11 +33,10 @@ from kvstore.raft.changes import Changes
 from kvstore.raft.config import RaftConfig, RaftStatus, role_of
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.flush import StateFlush
+from kvstore.raft.flush import StateFlush, remover
 from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.guard import Guard
 from kvstore.raft.lag import Lag
-from kvstore.raft.log.opening import open_log
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
@@ -705,7 +704,7 @@ class RaftNode:
         """Install the verified checkpoint in `path`, unless the log has caught up with it meanwhile.
 
         First switch the state, then reset the log. A crash in between leaves a state that is ahead of its log, and
-        `log/opening.py` repairs that.
+        `reconcile` repairs that.
         """
         busy = self._sync.running or self._flush.running or self._snapshots.taking
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
@@ -784,3 +783,27 @@ class RaftNode:
         if led:
             self.on_leadership(False)
         self.on_fatal(failure)
+
+
+def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
+    """Open the log in `directory`, or create it there. If it raises `StartupError` or OSError, nothing stays open."""
+    node_id = f"{env.chance.getrandbits(64):016x}"
+    in_thread, applied = remover(env, log), machine.applied_index
+    wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
+    try:
+        reconcile(wal, machine, log)
+    except BaseException:
+        wal.release()
+        raise
+    return wal
+
+
+def reconcile(wal: Wal, machine: StateMachine, log: Log) -> None:
+    """If the log does not hold the state's last entry, restart it there."""
+    applied = machine.applied_index
+    wal.check_continues(applied)
+    if applied and wal.term_at(applied) != machine.applied_term:
+        # Either a snapshot was just installed, or the log lost an unsynced end that the state had flushed already.
+        log.info("log restarts at the state", applied=applied, log_end=wal.last_index)
+        wal.reset(applied, machine.applied_term)
+        wal.sync()

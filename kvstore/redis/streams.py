@@ -4,8 +4,8 @@
 |---|---|
 | `streams.py` | XADD, XTRIM, XDEL, XSETID, XLEN, XRANGE, XREVRANGE |
 | `stream_reads.py` | XREAD, XREADGROUP |
-| `stream_pending.py` | XACK, XPENDING, XCLAIM, XAUTOCLAIM |
-| `stream_admin.py` | XGROUP, XINFO |
+| `stream_groups.py` | XGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM |
+| `stream_info.py` | XINFO |
 """
 
 from __future__ import annotations

@@ -30,9 +30,8 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.server.failures import not_leading, shutting_down
 from kvstore.server.log_clock import LogClock
-from kvstore.server.ports import Reply
+from kvstore.server.replies import Reply, not_leading, shutting_down
 from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown

@@ -29,9 +29,8 @@ from kvstore.protocol.errors import KvError
 from kvstore.server.identity import is_loopback
 from kvstore.server.metrics import Observed, registry_of
 from kvstore.server.quota import QUOTA
-from kvstore.system.env import Environment, Listener, Log, Timer
+from kvstore.system.env import Environment, Listener, Log, Timer, listen
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.tls import listen
 
 # Scrapers come back within a minute, or open a new connection.
 KEEP_ALIVE_S = 75.0

@@ -35,15 +35,14 @@ from msgspec import Struct
 
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
-from kvstore.server.failures import share_used, shutting_down
-from kvstore.server.ports import ClientConnection, Reply
+from kvstore.server.replies import ClientConnection, Reply, share_used, shutting_down
 from kvstore.server.throttle import HOLD_S, Throttle, is_sign_of_life
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
-from kvstore.system.env import Environment, Listener, Log, Timer
+from kvstore.system.env import Environment, Listener, Log, Timer, listen
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.tls import listen, oldest_of_busiest_host
+from kvstore.system.tls import oldest_of_busiest_host
 from kvstore.system.x509 import Certificate
 
 # An idle connection takes about 50 KiB. There are fewer if the process may open fewer files (`descriptors.py`).

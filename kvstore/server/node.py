@@ -47,16 +47,15 @@ from kvstore.server.admission import Admission, ended
 from kvstore.server.batcher import Batcher
 from kvstore.server.certificate import NodeCertificate
 from kvstore.server.chores import Chores
-from kvstore.server.failures import not_leading, refusal, shutting_down, starting
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
 from kvstore.server.long_reads import Job
 from kvstore.server.native import NativeDoor, NativeStats
-from kvstore.server.ports import ClientConnection, Reply
 from kvstore.server.quota import QUOTA, Quota
 from kvstore.server.reads import Reads, Waiting
 from kvstore.server.recovery import Recovery
 from kvstore.server.relay import Relay
+from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.screening import Screening
 from kvstore.server.watch import WatchHub
 from kvstore.shares import ADMINS

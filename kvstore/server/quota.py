@@ -23,7 +23,7 @@ from typing import Final
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
-from kvstore.redis.growth import frees, grows
+from kvstore.redis.registry import frees, grows
 from kvstore.state.machine import Machine
 from kvstore.system.env import Log
 

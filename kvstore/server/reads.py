@@ -32,9 +32,8 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.exports import Exports
-from kvstore.server.failures import refusal, share_used, shutting_down
 from kvstore.server.long_reads import Job, LongReads
-from kvstore.server.ports import ClientConnection, Reply
+from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
 from kvstore.shares import ADMINS, FairQueue, Usage
 from kvstore.state.access import NOBODY
 from kvstore.state.machine import Machine

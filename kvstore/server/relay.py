@@ -33,8 +33,7 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailabl
 from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
-from kvstore.server.failures import not_leading, share_used, shutting_down
-from kvstore.server.ports import ClientConnection, Reply, holding
+from kvstore.server.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY, NODE, Access
 from kvstore.system.countdown import Countdown

@@ -24,8 +24,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
 from kvstore.server.batcher import Batcher
-from kvstore.server.failures import share_used
-from kvstore.server.ports import Reply, holding
+from kvstore.server.replies import Reply, holding, share_used
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment

@@ -45,9 +45,8 @@ from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.admission import ended
-from kvstore.server.failures import refusal, share_used, shutting_down
 from kvstore.server.in_order import InOrder, in_order
-from kvstore.server.ports import ClientConnection, Reply
+from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine

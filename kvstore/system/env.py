@@ -19,19 +19,18 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from msgspec import Struct
 
 from kvstore.protocol.addresses import split_address
-from kvstore.protocol.errors import StartupError
+from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares_of
 from kvstore.system.dialling import Dialler
 from kvstore.system.private import make_private_directories
 from kvstore.system.sockets import keep_alive
-
-if TYPE_CHECKING:
-    from kvstore.system.tls import Tls
+from kvstore.system.tls import Acceptor, Check, Refusal, Room, Tls, TlsStream
+from kvstore.system.x509 import Purpose
 
 
 class Clock(Protocol):
@@ -188,6 +187,85 @@ class Environment(Struct):
     files: Files
     shares: Shares = ALL_SHARES
     tls: Tls | None = None
+
+
+# --- connections of a node, with TLS if it has certificates -----------------------------------------------------------
+
+
+class _TlsListener:
+    def __init__(self, listener: Listener, acceptor: Acceptor) -> None:
+        self._listener = listener
+        self._acceptor = acceptor
+
+    @property
+    def address(self) -> str:
+        return self._listener.address
+
+    def close(self) -> None:
+        self._listener.close()
+        self._acceptor.close()
+
+
+async def listen(
+    env: Environment,
+    address: str,
+    factory: Callable[[], asyncio.Protocol],
+    refused: Refusal,
+    plain_answer: bytes | None,
+    room: Room,
+    purpose: Purpose | None = None,
+    tell: Callable[[KvError], bytes] | None = None,
+) -> Listener:
+    """Do the same as `Network.listen`. If the node has certificates, the connections use TLS.
+
+    - `refused(peer, error)` is called for each connection whose handshake fails.
+    - `plain_answer` is sent to those who do not use TLS. If it is None, they are welcome.
+    - `room()` returns how many handshakes may be under way, at least 1.
+    - `purpose` and `tell` are those of `Check`.
+    """
+    tls = env.tls
+    if tls is None:
+        return await env.network.listen(address, factory)
+    acceptor = Acceptor(
+        lambda: tls.contexts.get().accepting,
+        tls.files,
+        factory,
+        env.scheduler.call_later,
+        refused,
+        None if tls.accepts_plain else plain_answer,
+        room,
+        Check(tls.trust, purpose, tell),
+    )
+    return _TlsListener(await env.network.listen(address, acceptor.accept), acceptor)
+
+
+def connect(
+    env: Environment,
+    address: str,
+    factory: Callable[[], asyncio.Protocol],
+    failed: Callable[[OSError | KvError], None],
+    timeout_s: float,
+    *,
+    is_plain: bool = False,
+) -> None:
+    """Do the same as `Network.connect`. If the node has certificates, use TLS, unless `is_plain`.
+
+    The other side must have the certificate of a node. The name in it is not checked here.
+    """
+    tls = env.tls
+    if tls is None or is_plain:
+        env.network.connect(address, factory, failed, timeout_s)
+        return
+
+    def ended(error: KvError | None) -> None:
+        if error is not None:
+            failed(error)
+
+    def encrypted() -> asyncio.Protocol:
+        context, check = tls.contexts.get().dialling, Check(tls.trust, "node")
+        return TlsStream(context, tls.files, factory, ended, env.scheduler.call_later, check=check)
+
+    env.network.connect(address, encrypted, failed, timeout_s)
 
 
 # --- the real implementations ----------------------------------------------------------------------------------------

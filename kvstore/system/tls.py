@@ -25,21 +25,18 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts
+from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts, time_of
 from kvstore.system.countdown import Cancellable, Countdown
-from kvstore.system.tls_errors import why_failed
 from kvstore.system.trust import Trust
 from kvstore.system.x509 import Certificate, Purpose, shown_by
-
-if TYPE_CHECKING:
-    from kvstore.system.env import Environment, Listener
 
 # A handshake takes two round trips and a millisecond of work. But hundreds of clients may come at the same moment.
 HANDSHAKE_S = 5.0
@@ -477,77 +474,88 @@ class Tls:
         self.trust = Trust(lambda: contexts.get().authorities)
 
 
-class _Listener:
-    def __init__(self, listener: Listener, acceptor: Acceptor) -> None:
-        self._listener = listener
-        self._acceptor = acceptor
+# --- why a handshake has failed: a code, the reason, and what to do ---------------------------------------------------
+# If one side does not accept the certificate of the other, it finds the reason itself, and tells the other side with an
+# *alert*. So both can say what is wrong.
 
-    @property
-    def address(self) -> str:
-        return self._listener.address
+_CLOCKS = "see that the clocks of both machines are right"
 
-    def close(self) -> None:
-        self._listener.close()
-        self._acceptor.close()
+_EXPIRED = 10
+# OpenSSL's number of a reason (X509_V_ERR_…) -> code, and text about the other side's certificate.
+_THEIRS = {
+    9: ("certificate_not_valid_yet", f"is not valid yet: {_CLOCKS}"),
+    _EXPIRED: (
+        "certificate_expired",
+        f"has expired: renew it there with `kvstore certs`. If it is still valid, {_CLOCKS}",
+    ),
+    26: (
+        "certificate_wrong_purpose",
+        "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
+    ),
+}
+_NAME_MISMATCHES = (62, 64)  # a host name, an IP address
+
+# The end of an alert's name -> code, and text about our certificate. An alert has fewer reasons than the table above.
+_OURS = {
+    "CERTIFICATE_EXPIRED": (
+        "certificate_expired",
+        f"has expired: renew it with `kvstore certs`. If it is still valid, {_CLOCKS}",
+    ),
+    "UNKNOWN_CA": ("certificate_untrusted", "is not signed by a CA that it trusts: compare the ca.pem of both sides"),
+    "BAD_CERTIFICATE": (
+        "certificate_refused",
+        f"is not valid yet, or does not have the name that it wants: {_CLOCKS}, and look at `kvstore certs show`",
+    ),
+    "UNSUPPORTED_CERTIFICATE": (
+        "certificate_wrong_purpose",
+        "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
+    ),
+}
 
 
-async def listen(
-    env: Environment,
-    address: str,
-    factory: Callable[[], asyncio.Protocol],
-    refused: Refusal,
-    plain_answer: bytes | None,
-    room: Room,
-    purpose: Purpose | None = None,
-    tell: Callable[[KvError], bytes] | None = None,
-) -> Listener:
-    """Do the same as `Network.listen`. If the node has certificates, the connections use TLS.
-
-    - `refused(peer, error)` is called for each connection whose handshake fails.
-    - `plain_answer` is sent to those who do not use TLS. If it is None, they are welcome.
-    - `room()` returns how many handshakes may be under way, at least 1.
-    - `purpose` and `tell` are those of `Check`.
-    """
-    tls = env.tls
-    if tls is None:
-        return await env.network.listen(address, factory)
-    acceptor = Acceptor(
-        lambda: tls.contexts.get().accepting,
-        tls.files,
-        factory,
-        env.scheduler.call_later,
-        refused,
-        None if tls.accepts_plain else plain_answer,
-        room,
-        Check(tls.trust, purpose, tell),
+def why_failed(error: ssl.SSLError, files: CertificateFiles, host: str | None) -> Refused:
+    """Return the error for a failed handshake. `host` is the name that this side wanted to see, if any."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code in _NAME_MISMATCHES:
+            return Refused(
+                f"the certificate of the other side does not name {host}: give its node a new one that has it "
+                f"(`kvstore certs node NAME --address {host}`), or, if a tunnel or a load balancer "
+                "leads to it, add server_name=kvstore to the URL",
+                code="certificate_mismatch",
+            )
+        if error.verify_code == _EXPIRED and _has_only_old_authorities(files.ca):
+            return Refused(
+                f"the CA in {files.ca} has expired, and so has all that it signed: renew it with `kvstore certs init`, "
+                f"and copy ca.pem to every node and client. If it is still valid, {_CLOCKS}",
+                code="certificate_expired",
+            )
+        code, text = _THEIRS.get(
+            error.verify_code,
+            (
+                "certificate_untrusted",
+                f"is not signed by a CA in {files.ca} ({error.verify_message}): use the ca.pem that belongs to it",
+            ),
+        )
+        return Refused(f"the certificate of the other side {text}", code=code)
+    reason = error.reason or "the connection broke"
+    alert = reason.partition("ALERT_")[2]
+    if alert in _OURS:
+        code, text = _OURS[alert]
+        return Refused(f"the other side says that our certificate {files.certificate} {text}", code=code)
+    if alert == "CERTIFICATE_REQUIRED":
+        return Refused(
+            "the other side wants a certificate: `kvstore certs client NAME` makes one", code="certificate_missing"
+        )
+    return Refused(
+        f"no TLS connection ({reason.replace('_', ' ').lower()}): the store needs TLS 1.3, and https at least 1.2",
+        code="tls_failed",
     )
-    return _Listener(await env.network.listen(address, acceptor.accept), acceptor)
 
 
-def connect(
-    env: Environment,
-    address: str,
-    factory: Callable[[], asyncio.Protocol],
-    failed: Callable[[OSError | KvError], None],
-    timeout_s: float,
-    *,
-    is_plain: bool = False,
-) -> None:
-    """Do the same as `Network.connect`. If the node has certificates, use TLS, unless `is_plain`.
-
-    The other side must have the certificate of a node. The name in it is not checked here.
-    """
-    tls = env.tls
-    if tls is None or is_plain:
-        env.network.connect(address, factory, failed, timeout_s)
-        return
-
-    def ended(error: KvError | None) -> None:
-        if error is not None:
-            failed(error)
-
-    def encrypted() -> asyncio.Protocol:
-        context, check = tls.contexts.get().dialling, Check(tls.trust, "node")
-        return TlsStream(context, tls.files, factory, ended, env.scheduler.call_later, check=check)
-
-    env.network.connect(address, encrypted, failed, timeout_s)
+def _has_only_old_authorities(path: str) -> bool:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(path)
+        return all(time_of(ca, "notAfter") < time.time() for ca in context.get_ca_certs())
+    except (OSError, ValueError):  # somebody is replacing the file, or it is damaged
+        return False

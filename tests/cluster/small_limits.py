@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 from kvstore.cli.main import run
 from kvstore.raft import flush
-from kvstore.raft.log import opening
+from kvstore.raft import node as raft_node
 from kvstore.raft.log.wal import Wal
 from kvstore.state import machine, sessions
 
@@ -36,7 +36,7 @@ class SmallWal(Wal):
 def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _replace(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
     _replace(flush, "LOG_TAIL_BYTES", log_tail_bytes)
-    _replace(opening, "Wal", SmallWal)
+    _replace(raft_node, "Wal", SmallWal)
     _replace(sessions, "_UNWRITTEN_ENTRIES_MAX", UNWRITTEN_ENTRIES)
     _replace(sessions, "_TRIM_ENTRIES", UNWRITTEN_ENTRIES)
 

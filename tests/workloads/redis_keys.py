@@ -183,7 +183,7 @@ class RedisKeysWorkload:
         group.entries.append(entry)
         return entry
 
-    def _wired(self, group: _Group, command: Command) -> Command:
+    def _loop_state(self, group: _Group, command: Command) -> Command:
         """Return the command with the whole name of its key."""
         name, key, *args = command
         return (name, self._key(group, key), *args)
@@ -194,7 +194,7 @@ class RedisKeysWorkload:
     async def _run_plain(self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command]) -> None:
         """Send commands together. Each takes effect by itself."""
         entries = [self._begin(worker, group, [command]) for command in commands]
-        replies = await redis.run(*[self._wired(group, command) for command in commands])
+        replies = await redis.run(*[self._loop_state(group, command) for command in commands])
         for entry, command, reply in zip(entries, commands, replies, strict=True):
             if await answered(entry, _ready([reply])):
                 entry.ok(_seen([command], [reply]))
@@ -207,7 +207,7 @@ class RedisKeysWorkload:
 
     async def _send(self, redis: RedisClient, group: _Group, commands: Sequence[Command]) -> list[Any]:
         """Run a transaction, and return the reply to EXEC: a list, or null if a watched key has changed."""
-        wired = [self._wired(group, command) for command in commands]
+        wired = [self._loop_state(group, command) for command in commands]
         return (await redis.run((b"MULTI",), *wired, (b"EXEC",)))[-1:]
 
     async def _come_and_go(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
@@ -224,7 +224,7 @@ class RedisKeysWorkload:
             return
         await _pause(chance)
         first = self._begin(worker, group, [read])
-        replies = await answered(first, redis.run(self._wired(group, read)))
+        replies = await answered(first, redis.run(self._loop_state(group, read)))
         if replies is None:
             return
         seen = _seen([read], replies)
@@ -245,7 +245,7 @@ class RedisKeysWorkload:
         keys = [self._key(group, key) for key in dict.fromkeys(command[1] for command in commands)]
         if chance.random() < 0.3:
             keys = []
-        packed = [_packed(self._wired(group, command)) for command in commands]
+        packed = [_packed(self._loop_state(group, command)) for command in commands]
         entry = self._begin(worker, group, commands)
         replies = await answered(entry, redis.run((b"EVAL", SCRIPT, b"%d" % len(keys), *keys, *packed)))
         if replies is not None:

@@ -45,9 +45,9 @@ from kvstore.raft.wire.connection import (
     refusal_frame,
 )
 from kvstore.system.countdown import Countdown
-from kvstore.system.env import Environment, Listener, Log
+from kvstore.system.env import Environment, Listener, Log, connect, listen
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.tls import connect, listen, oldest_of_busiest_host
+from kvstore.system.tls import oldest_of_busiest_host
 
 __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]
 

@@ -80,9 +80,9 @@ async def test_additions_under_adversity(seed: int) -> None:
             done.set()
             await trouble
             final = (await kv.add(b"n", 0, timeout=20)).value
-            assert kv._wired().sessions._unanswered_bytes == 0
-            assert not kv._wired().sessions._line
-            assert kv._wired().dispatcher._reads == 0
+            assert kv._loop_state().sessions._unanswered_bytes == 0
+            assert not kv._loop_state().sessions._line
+            assert kv._loop_state().dispatcher._reads == 0
 
     acknowledged = [outcome.value for outcome in outcomes if isinstance(outcome, AddResult)]
     doubtful = [outcome for outcome in outcomes if isinstance(outcome, (OutcomeUnknown, asyncio.CancelledError))]

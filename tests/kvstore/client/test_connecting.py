@@ -153,9 +153,9 @@ async def test_a_program_that_cancels_all_tasks_does_not_end_the_client(cluster:
     answer = threading.Event()
     names["node"] = lambda: ["127.0.0.1"] if answer.wait(PATIENCE_S) else []
     async with kvstore.connect(f"node:{port_of(cluster)}", timeout_s=PATIENCE_S) as kv:
-        [link] = kv._wired().pool._links.values()
+        [link] = kv._loop_state().pool._links.values()
         await until(lambda: link.state is LinkState.OPENING)
-        connector = kv._wired().pool.connector
+        connector = kv._loop_state().pool.connector
         assert isinstance(connector, TcpConnector)
         for task in tuple(connector._opening):
             task.cancel()

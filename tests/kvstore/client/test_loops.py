@@ -71,7 +71,7 @@ def test_threads_with_loops_of_their_own_share_a_client(cluster: FakeCluster) ->
 
 async def until_lost(kv: Client) -> None:
     """Wait until the client has noticed that its connections have ended."""
-    while kv._wired().pool.leader_ready:
+    while kv._loop_state().pool.leader_ready:
         await asyncio.sleep(0.001)
 
 

@@ -100,7 +100,7 @@ async def test_a_client_with_a_cluster_id_waits_for_its_own_cluster(
 
 
 def links(kv: kvstore.Client) -> list[Link]:
-    return list(kv._wired().pool._links.values())
+    return list(kv._loop_state().pool._links.values())
 
 
 async def test_a_client_does_not_switch_back_and_forth_during_a_restore(cluster: FakeCluster) -> None:

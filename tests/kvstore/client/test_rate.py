@@ -17,7 +17,7 @@ from msgspec import Raw
 from kvstore import Client, KvError
 from kvstore.protocol import codec, model
 from kvstore.server.native import NativeDoor
-from kvstore.server.ports import ClientConnection, Reply
+from kvstore.server.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
 from tests.fakes.network import FakeNetwork, run
 from tests.kvstore.server.fakes import RecordingLog, World, virtual_environment

@@ -48,7 +48,7 @@ async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
         await kv.put(b"a", b"1")
         assert len(first.writes) == 1
         # It has learned the other addresses, so the node from its configuration is not needed any more.
-        await until(lambda: third.address in kv._wired().pool._links)
+        await until(lambda: third.address in kv._loop_state().pool._links)
         await second.stop()
         cluster.elect(third)
         await kv.put(b"b", b"2")
@@ -74,7 +74,7 @@ async def test_a_new_leader_is_found_after_the_old_one_died(cluster: FakeCluster
         await kv.put(b"a", b"1")
         await first.stop()
         call = asyncio.ensure_future(kv.put(b"b", b"2"))
-        await until(lambda: not kv._wired().dispatcher.leader_ready)
+        await until(lambda: not kv._loop_state().dispatcher.leader_ready)
         cluster.elect(second)
         await call
         assert len(second.writes) == 1
@@ -111,7 +111,7 @@ async def test_without_a_leader_writes_wait_and_are_not_sent_repeatedly(cluster:
 async def look_for_leader(kv: Client, *reasons: str) -> None:
     """Let a call wait for a leader, until the client has heard all these reasons why there is none."""
     call = asyncio.ensure_future(kv.transfer_leader("n1", timeout=PATIENCE_S))
-    pool = kv._wired().pool
+    pool = kv._loop_state().pool
     await until(lambda: all(reason in pool.why_parked(Route.LEADER).text for reason in reasons))
     call.cancel()
 
@@ -126,7 +126,7 @@ async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: Fak
         await cluster.nodes[0].stop()
         if wrote_before:
             # Requests that were sent before the loss was noticed are in doubt.
-            await until(lambda: not kv._wired().dispatcher.leader_ready)
+            await until(lambda: not kv._loop_state().dispatcher.leader_ready)
         reasons = [f"{node.address}: {node.name} knows no leader" for node in cluster.nodes[1:]]
         reasons.append("nothing listens at")
         await look_for_leader(kv, *reasons)
@@ -268,9 +268,9 @@ async def test_a_client_without_other_connections_also_leaves_a_silent_leader(
     async with kv:
         await kv.put(b"a", b"1")
         for node in (second, third):
-            await until(lambda node=node: kv._wired().pool._links[node.address].state is LinkState.READY)
+            await until(lambda node=node: kv._loop_state().pool._links[node.address].state is LinkState.READY)
             await node.stop()
-            await until(lambda node=node: kv._wired().pool._links[node.address].state is LinkState.IDLE)
+            await until(lambda node=node: kv._loop_state().pool._links[node.address].state is LinkState.IDLE)
             await node.start()
         first.silent = True
         call = asyncio.ensure_future(kv.put(b"b", b"2", timeout=PATIENCE_S))
@@ -360,19 +360,19 @@ async def test_members_are_learned_and_forgotten(cluster: FakeCluster) -> None:
     cluster.nodes.append(extra)
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
-        await until(lambda: extra.address in kv._wired().pool._links)
+        await until(lambda: extra.address in kv._loop_state().pool._links)
         cluster.nodes.remove(extra)
         await extra.stop()
         cluster.nodes[0].script.append(fail("no_leader"))  # makes the client look for the members again
         await kv.put(b"b", b"2")
-        await until(lambda: extra.address not in kv._wired().pool._links)
+        await until(lambda: extra.address not in kv._loop_state().pool._links)
 
 
 async def test_an_old_configuration_removes_no_known_member(cluster: FakeCluster) -> None:
     """A node that lost its disk only knows the first members of the cluster. All others may have moved since then."""
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
-        pool, status = kv._wired().pool, await kv.status()
+        pool, status = kv._loop_state().pool, await kv.status()
         await until(lambda: len(pool._links) == len(cluster.nodes) and pool._leader_term > 0)
         (link,) = [link for link in pool._links.values() if link.given]
         learned = set(pool._links)

@@ -361,7 +361,7 @@ async def test_large_requests_wait_for_room(kv: Client, node: FakeNode, monkeypa
     for release in held:
         release()  # type: ignore[operator]
     await asyncio.gather(*calls)
-    assert kv._wired().sessions._unanswered_bytes == 0
+    assert kv._loop_state().sessions._unanswered_bytes == 0
 
 
 async def test_a_call_waits_while_its_session_is_full(kv: Client, node: FakeNode) -> None:
@@ -411,7 +411,7 @@ async def test_at_an_expiry_each_call_has_its_own_outcome(
     await kv.put(b"first", b"")
     # If a refused call was sent again before the client noticed the lost connection, it would also be in doubt.
     monkeypatch.setattr(client_call, "BACKOFF_MIN_S", client_call.BACKOFF_MAX_S)
-    monkeypatch.setattr(kv._wired().dispatcher, "_chance", _Patient())
+    monkeypatch.setattr(kv._loop_state().dispatcher, "_chance", _Patient())
 
     # Three calls are lost without effect, and then the connection ends, so all three are in doubt.
     # Two are clearly refused.
@@ -439,11 +439,11 @@ async def test_a_busy_session_needs_no_renewal(kv: Client, node: FakeNode) -> No
     machine cannot make it idle."""
     for _ in range(3):
         await kv.put(b"a", b"")
-        kv._wired().sessions._renew()
+        kv._loop_state().sessions._renew()
     await kv.put(b"a", b"")
     assert KeepSession not in affairs(node)
     for _ in range(2):
-        kv._wired().sessions._renew()
+        kv._loop_state().sessions._renew()
     await until(lambda: KeepSession in affairs(node))
 
 
@@ -482,7 +482,7 @@ async def test_closing_works_without_a_reachable_node() -> None:
         endpoints = cluster.endpoints
     kv = await kvstore.connect(endpoints)
     waiting = asyncio.ensure_future(kv.put(b"a", b""))
-    await until(lambda: kv._wired().pool._parked)
+    await until(lambda: kv._loop_state().pool._parked)
     await kv.close()
     with pytest.raises(Unavailable) as caught:
         await waiting

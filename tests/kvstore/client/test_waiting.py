@@ -9,9 +9,9 @@ from typing import Any, TypeVar, cast
 import pytest
 
 from kvstore import Client, KvError, Lease, Lock, Refused, Unavailable
+from kvstore.client.arguments import checked_timeout
 from kvstore.client.lease import keep_alive
 from kvstore.client.lock import Election, lock_prefix
-from kvstore.client.seconds import checked_timeout
 from kvstore.protocol.model import DoneResult, LeaseResult, PutResult, RangeResult, Record, TxnResult
 from tests.fakes.virtual_time import VirtualTime
 from tests.simulation.cluster.loop import VirtualLoop

@@ -11,7 +11,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore.client import watch as watch_module
-from kvstore.client.sinks import Sinks
+from kvstore.client.receivers import Receivers
 from kvstore.client.watch import WINDOW_BYTES, Stream, Watch, What
 from kvstore.protocol import codec
 from kvstore.protocol.errors import InternalError, KvError, Refused
@@ -36,7 +36,7 @@ class FakeLink:
         self.last_error = f"{address} is gone"
         self.closed = ""
 
-    def send(self, frame: codec.ClientFrame, sink: Stream) -> None:
+    def send(self, frame: codec.ClientFrame, receiver: Stream) -> None:
         self.heard.append(frame)
 
     def tell(self, frame: codec.ClientFrame) -> None:
@@ -300,11 +300,11 @@ def test_a_refusal_ends_the_watch() -> None:
 )
 async def test_an_unexpected_answer_ends_the_watch(stood: bool, answer: codec.ServerFrame) -> None:
     setup = Setup()
-    sinks = Sinks()
-    sinks.add(setup.asked, setup.stream)
+    receivers = Receivers()
+    receivers.add(setup.asked, setup.stream)
     if stood:
-        sinks.deliver(codec.Watching(1, 7))
-    sinks.deliver(answer)
+        receivers.deliver(codec.Watching(1, 7))
+    receivers.deliver(answer)
     assert setup.links[0].closed
     setup.time.advance(10 * TIMEOUT_S)
     with pytest.raises(InternalError, match="n1 answered a watch with"):

@@ -93,7 +93,7 @@ async def test_a_library_has_limited_memory(gateways: list[OwnGateway]) -> None:
 
 @pytest.mark.parametrize("value", [b"\xc1", packed([Library(b"l", b"\x1bLua\n\x1bLua", [Function(b"f", None, [])])])])
 async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value: bytes) -> None:
-    await gateways[0].own.client.put(REDIS_ROOT + b"*functions", value)
+    await gateways[0].backend.own.client.put(REDIS_ROOT + b"*functions", value)
     refused, *replies = await ask(gateways[0], CALL, FLUSH, load("return 1"), CALL)
     assert refused.startswith(("ERR the libraries are damaged", "ERR Error compiling"))
     assert replies == [b"OK", b"lib", 1]

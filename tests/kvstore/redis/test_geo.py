@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvstore.redis.earth import Point, distance_m, geohash, ranges_around
+from kvstore.redis.geo import Point, distance_m, geohash, ranges_around
 from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.real import needs_redis
 

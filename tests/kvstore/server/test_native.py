@@ -12,7 +12,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.server import native
 from kvstore.server.native import NativeDoor
-from kvstore.server.ports import ClientConnection, Reply
+from kvstore.server.replies import ClientConnection, Reply
 from kvstore.server.throttle import HELD_BYTES_MAX, HOLD_S
 from kvstore.shares import ADMINS
 from kvstore.system.rate_limited_log import LOG_EVERY_S

@@ -33,7 +33,7 @@ KvFactory = Callable[[], Awaitable[Client]]
 
 def drop_connections(kv: Client) -> None:
     """Close all connections of a client, as a failing network would. The outcome of pending calls is then unknown."""
-    for link in tuple(kv._wired().pool._links.values()):
+    for link in tuple(kv._loop_state().pool._links.values()):
         link.close("the test dropped it")
 
 

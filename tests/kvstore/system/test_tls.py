@@ -13,8 +13,8 @@ import pytest
 from kvstore.cli.authority import issue, new_authority
 from kvstore.protocol.errors import KvError
 from kvstore.system.certificates import node_contexts
-from kvstore.system.env import Environment, SystemFiles, TcpNetwork
-from kvstore.system.tls import HANDSHAKE_S, Acceptor, Tls, connect, listen
+from kvstore.system.env import Environment, SystemFiles, TcpNetwork, connect, listen
+from kvstore.system.tls import HANDSHAKE_S, Acceptor, Tls
 from tests.fakes.network import FakeNetwork, VirtualTime, run
 from tests.fakes.pki import Pki
 from tests.patience import until

@@ -30,7 +30,7 @@ from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member
 from kvstore.raft import engine, flush
-from kvstore.raft.log import opening
+from kvstore.raft import node as raft_node
 from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
@@ -128,7 +128,7 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (state_machine, "TTL_MS", ttl_ms),
         # Larger than any entry of the workloads, because the engine would split larger ones.
         (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 4096]) * 1024),
-        (opening, "Wal", SmallWal),
+        (raft_node, "Wal", SmallWal),
         (identity, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),

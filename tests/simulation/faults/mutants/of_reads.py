@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.client.requests import Requests
+from kvstore.client.client import Client
 from kvstore.raft.reads import ReadIndex
 from kvstore.server.reads import Reads
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
@@ -54,7 +54,7 @@ def reads_before_they_are_applied(patches: Patches) -> None:
 @mutant("X9")
 def local_reads_go_back(patches: Patches) -> None:
     """A local read does not say which revision its client has seen, so a replica that lags may answer it."""
-    patches.rewrite(Requests, "_begin_read", ("least = max(self._revision, revision)", "least = revision"))
+    patches.rewrite(Client, "_begin_read", ("least = max(self._revision, revision)", "least = revision"))
 
 
 @mutant("X12")

@@ -7,9 +7,9 @@ import pysyncobj.syncobj
 
 from kvstore.raft import engine as engine_module
 from kvstore.raft import node as node_module
+from kvstore.raft import node as raft_node
 from kvstore.raft.engine import Engine, _WalJournal
 from kvstore.raft.guard import Guard
-from kvstore.raft.log import opening
 from kvstore.raft.members import Configuration
 from kvstore.raft.proposals import Proposals
 from tests.simulation.faults.mutants.mutant import Catalogue, Outdated, Patches
@@ -63,7 +63,7 @@ def whole_log_is_committed_at_start(patches: Patches) -> None:
 def log_is_left_behind_the_state(patches: Patches) -> None:
     """A log that lacks the entry at which the state ends is not replaced at a start."""
     patches.rewrite(
-        opening,
+        raft_node,
         "reconcile",
         ("if applied and wal.term_at(applied) != machine.applied_term:", "if False:"),
     )

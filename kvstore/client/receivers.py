@@ -7,8 +7,8 @@ from typing import Protocol
 from kvstore.protocol.codec import ClientFrame, ServerFrame, Watch, WatchEvents, Watching, WatchProgress
 
 
-class Sink(Protocol):
-    """Receives the answer to one frame. The sink of a `Watch` receives everything that follows from it."""
+class Receiver(Protocol):
+    """Receives the answer to one frame. The receiver of a `Watch` receives everything that follows from it."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
 
@@ -16,41 +16,41 @@ class Sink(Protocol):
         """The channel has closed. Nobody knows whether the node received the frame."""
 
 
-class Sinks:
+class Receivers:
     __slots__ = ("calls", "watches")
 
     def __init__(self) -> None:
-        self.calls: dict[int, Sink] = {}
-        self.watches: dict[int, Sink] = {}
+        self.calls: dict[int, Receiver] = {}
+        self.watches: dict[int, Receiver] = {}
 
-    def add(self, frame: ClientFrame, sink: Sink) -> None:
+    def add(self, frame: ClientFrame, receiver: Receiver) -> None:
         if type(frame) is Watch:
-            self.watches[frame.id] = sink
+            self.watches[frame.id] = receiver
         else:
-            self.calls[frame.id] = sink
+            self.calls[frame.id] = receiver
 
     def forget(self, frame_id: int) -> None:
         if self.calls.pop(frame_id, None) is None:
             self.watches.pop(frame_id, None)
 
     def deliver(self, frame: ServerFrame) -> bool:
-        """Give a frame to its sink. Returns False if no sink waits for it."""
-        sink = self.calls.pop(frame.id, None)
-        if sink is None and self.watches:
+        """Give a frame to its receiver. Returns False if no receiver waits for it."""
+        receiver = self.calls.pop(frame.id, None)
+        if receiver is None and self.watches:
             if type(frame) is WatchProgress:
                 for watch in tuple(self.watches.values()):
                     watch.on_frame(frame)
                 return True
             goes_on = type(frame) is WatchEvents or type(frame) is Watching
-            sink = self.watches.get(frame.id) if goes_on else self.watches.pop(frame.id, None)
-        if sink is None:
+            receiver = self.watches.get(frame.id) if goes_on else self.watches.pop(frame.id, None)
+        if receiver is None:
             return False
-        sink.on_frame(frame)
+        receiver.on_frame(frame)
         return True
 
     def lose(self) -> None:
-        """Tell all sinks that the channel has closed."""
-        sinks = [*self.calls.values(), *self.watches.values()]
+        """Tell all receivers that the channel has closed."""
+        receivers = [*self.calls.values(), *self.watches.values()]
         self.calls, self.watches = {}, {}
-        for sink in sinks:
-            sink.on_lost()
+        for receiver in receivers:
+            receiver.on_lost()

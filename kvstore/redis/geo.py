@@ -1,18 +1,16 @@
-"""The GEO commands. A place is a member of a sorted set, and its score is its geohash (`earth.py`)."""
+"""The GEO commands. A place is a member of a sorted set, and its score is its geohash."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
 from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvstore.redis import earth
 from kvstore.redis.database import Database, Key, Kind
-from kvstore.redis.earth import Point, distance_m
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import FixedPoint, integer
 from kvstore.redis.registry import TWO, Args, Keys, command, counted
@@ -32,9 +30,126 @@ _EXCLUDING = ({b"FROMMEMBER", b"FROMLONLAT"}, {b"BYRADIUS", b"BYBOX"})
 _STEPS_PER_RANGE = 5
 
 
+# --- points on the earth, in degrees: their distances and their geohashes ---------------------------------------------
+# A geohash has the bits of longitude and latitude by turns. So all points in a cell of the map are one range of
+# geohashes.
+# `math.sin` and its like may round differently on another machine, and then the replicas would differ. So this module
+# computes them from series. It uses only arithmetic and square roots, which all machines round alike.
+
+LONGITUDE_MAX = 180.0
+LATITUDE_MAX = 85.05112878  # where a square Mercator map ends
+_RADIUS_M = 6372797.560856  # as in Redis
+_RADIANS = math.pi / 180
+_BITS = 26  # for each of the two angles. A double holds both exactly
+# Each cell costs a search in the store. With fewer, larger cells, more points outside the area would be read.
+_CELLS_MAX = 16
+_LETTERS = b"0123456789bcdefghjkmnpqrstuvwxyz"
+# The factors of the Taylor series, the last one first. Further terms would not change a double.
+_SINE = [(-1) ** n / math.factorial(2 * n + 1) for n in range(11, 0, -1)]
+_ARCSINE = [math.comb(2 * n, n) / (4**n * (2 * n + 1)) for n in range(24, 0, -1)]
+
+
+class Point(NamedTuple):
+    longitude: float
+    latitude: float
+
+
+# --- distances --------------------------------------------------------------------------------------------------------
+
+
+def distance_m(one: Point, other: Point) -> float:
+    """Return the length of the shortest way between two points, by the haversine formula."""
+    north = _sin((other.latitude * _RADIANS - one.latitude * _RADIANS) / 2)
+    east = _sin((other.longitude * _RADIANS - one.longitude * _RADIANS) / 2)
+    square = north * north + _narrowing(one.latitude) * _narrowing(other.latitude) * east * east
+    return 2 * _RADIUS_M * _asin(math.sqrt(square))
+
+
+def _narrowing(latitude: float) -> float:
+    """Return the length of a circle of latitude, as a share of the equator."""
+    return _sin((90 - abs(latitude)) * _RADIANS)
+
+
+def _sin(radians: float) -> float:
+    """Return the sine of an angle between -pi and pi, without its sign."""
+    return _series(_SINE, min(abs(radians), math.pi - abs(radians)))
+
+
+def _asin(sine: float) -> float:
+    """Return the angle in radians for a sine that is not negative. A sine above 1 counts as 1."""
+    if sine <= 0.5:
+        return _series(_ARCSINE, sine)
+    return math.pi / 2 - 2 * _series(_ARCSINE, math.sqrt(max(0, 1 - sine) / 2))
+
+
+def _series(factors: Sequence[float], x: float) -> float:
+    total, square = 0.0, x * x
+    for factor in factors:
+        total = (total + factor) * square
+    return x + x * total
+
+
+# --- geohashes --------------------------------------------------------------------------------------------------------
+
+
+def geohash(point: Point, latitude_max: float = LATITUDE_MAX) -> int:
+    """Return the number of the smallest cell that holds the point. Such a cell is at most 60 cm wide."""
+    return _interleaved(_index(point.longitude, LONGITUDE_MAX), _index(point.latitude, latitude_max))
+
+
+def point_of(number: int) -> Point:
+    """Return the middle of the cell with this geohash."""
+    bits = f"{number % (1 << 64):064b}"
+    return Point(_middle(int(bits[::2], 2), LONGITUDE_MAX), _middle(int(bits[1::2], 2), LATITUDE_MAX))
+
+
+def geohash_text(point: Point) -> bytes:
+    """Return the standard geohash with 11 letters. Its map reaches to the poles. As in Redis, the last letter is 0."""
+    number = geohash(point, 90)
+    return bytes([_LETTERS[number >> shift & 31] for shift in range(2 * _BITS - 5, 0, -5)]) + b"0"
+
+
+def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[int, int]]:
+    """Return ranges `[start, end)` of geohashes, in order. They hold all points that are at most `east_m` east or west
+    of the centre and `north_m` north or south of it, and some points more."""
+    high = north_m / _RADIUS_M / _RADIANS
+    south, north = max(-LATITUDE_MAX, centre.latitude - high), min(LATITUDE_MAX, centre.latitude + high)
+    wide = 2 * _asin(_sin(min(math.pi, east_m / _RADIUS_M) / 2) / _narrowing(max(-south, north))) / _RADIANS
+    west, east = centre.longitude - wide, centre.longitude + wide
+    # An area that crosses the date line has two parts.
+    parts = [(max(-LONGITUDE_MAX, west + turn), min(LONGITUDE_MAX, east + turn)) for turn in (-360, 0, 360)]
+    columns = [(_index(left, LONGITUDE_MAX), _index(right, LONGITUDE_MAX)) for left, right in parts if left <= right]
+    bottom, top = _index(south, LATITUDE_MAX), _index(north, LATITUDE_MAX)
+    for shift in range(_BITS + 1):
+        rows = range(bottom >> shift, (top >> shift) + 1)
+        runs = [range(left >> shift, (right >> shift) + 1) for left, right in columns]
+        if len(rows) * sum(map(len, runs)) <= _CELLS_MAX:
+            break
+    cells = {_interleaved(column, row) for run in runs for column in run for row in rows}
+    ends = {cell + 1 for cell in cells}
+    borders = [cell << 2 * shift for cell in sorted(cells ^ ends)]  # cells that follow each other make one range
+    return list(zip(borders[::2], borders[1::2], strict=True))
+
+
+def _index(angle: float, angle_max: float) -> int:
+    return int((angle + angle_max) / (2 * angle_max) * (1 << _BITS))
+
+
+def _middle(index: int, angle_max: float) -> float:
+    size = 2 * angle_max / (1 << _BITS)
+    return min(angle_max, ((index * size - angle_max) + ((index + 1) * size - angle_max)) / 2)
+
+
+def _interleaved(column: int, row: int) -> int:
+    return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # in base 4, each digit takes two bits
+
+
+# --- arguments --------------------------------------------------------------------------------------------------------
+
+
 def _read_point(args: Args) -> Point:
     longitude, latitude = map(read_score, args)
-    if abs(longitude) > earth.LONGITUDE_MAX or abs(latitude) > earth.LATITUDE_MAX:
+    if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
         raise CommandError(f"ERR invalid longitude,latitude pair {longitude:f},{latitude:f}")
     return Point(longitude, latitude)
 
@@ -47,7 +162,7 @@ def _read_unit_m(text: bytes) -> float:
 
 def _point_of(key: Key | None, member: bytes) -> Point | None:
     score = score_of(key, member)
-    return None if score is None else earth.point_of(int(score) if math.isfinite(score) else 0)
+    return None if score is None else point_of(int(score) if math.isfinite(score) else 0)
 
 
 # --- single places ----------------------------------------------------------------------------------------------------
@@ -61,7 +176,7 @@ def geoadd(db: Database, args: Args) -> Reply:
         raise syntax_error()
     scored: list[bytes] = []
     for at in db.shared.view.work.each(range(0, len(places), 3), 5):
-        scored += (b"%d" % earth.geohash(_read_point(places[at : at + 2])), places[at + 2])
+        scored += (b"%d" % geohash(_read_point(places[at : at + 2])), places[at + 2])
     return zadd(db, counted([args[0], *options, *scored], db.shared.view.work))
 
 
@@ -78,8 +193,8 @@ def geopos(db: Database, args: Args) -> Reply:
 
 
 @command("GEOHASH", -2)
-def geohash(db: Database, args: Args) -> Reply:
-    return [None if point is None else earth.geohash_text(point) for point in paced(_points(db, args), 5)]
+def geohash_command(db: Database, args: Args) -> Reply:
+    return [None if point is None else geohash_text(point) for point in paced(_points(db, args), 5)]
 
 
 @command("GEODIST", -4)
@@ -173,12 +288,12 @@ class _Search(Struct):
         if self.key is None:
             return
         spend, centre, is_box = db.shared.view.spend, self.centre, b"BYBOX" in self.options
-        for start, end in earth.ranges_around(centre, self.east_m, self.north_m):
+        for start, end in ranges_around(centre, self.east_m, self.north_m):
             spend(_STEPS_PER_RANGE)
             for member, packed in scan(self.key, SCORE + pack(start), SCORE + pack(end)):
                 spend(1)
                 score = unpack(packed)
-                point = earth.point_of(int(score))
+                point = point_of(int(score))
                 away_m = distance_m(centre, point)
                 if self._box_holds(point) if is_box else away_m <= self.east_m:
                     yield _Found(member, away_m / self.unit_m, score, point)

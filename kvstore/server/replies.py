@@ -1,0 +1,79 @@
+"""How a request is answered: the function that takes the answer, the client's connection, and the common errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError, Unavailable
+from kvstore.raft.node import RaftNode
+from kvstore.shares import Caller, Usage
+from kvstore.system.x509 import Certificate
+
+Reply = Callable[[codec.ServerFrame], None]
+"""Takes the only answer to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
+
+
+def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
+    """Take `amount` of a pool, and return a `Reply` that gives it back."""
+    usage.add(caller, amount)
+
+    def give_back(answer: codec.ServerFrame) -> None:
+        usage.add(caller, -amount)
+        reply(answer)
+
+    return give_back
+
+
+class ClientConnection(Protocol):
+    """The connection on which a request came. If the client reads slowly, further answers wait."""
+
+    actor: int
+    """The number of the client's access key (`state/access.py`), or 0 if it has not proved one."""
+
+    @property
+    def certificate(self) -> Certificate | None:
+        """The client's certificate, which this node believes. None if the client showed none."""
+
+    @property
+    def congested(self) -> bool:
+        """True while the client has left too many bytes unread."""
+
+    def postpone(self, work: Callable[[], object]) -> None:
+        """Run `work` when there is room. If the connection closes before, `work` never runs."""
+
+    def push(self, frame: codec.SentFrame) -> None:
+        """Send a frame that is not an answer, such as the events of a watch. Calls nothing back."""
+
+
+def not_leading(raft: RaftNode) -> Unavailable:
+    """Return why this node takes no writes now."""
+    failure = raft.failure
+    if failure is not None:
+        code = "storage_failed" if failure.code == "storage_failed" else "unavailable"
+        return Unavailable(failure.message, code=code)
+    if raft.leader and not raft.is_leader:
+        return Unavailable(f"{raft.leader} leads, not this node; send it there", code="not_leader")
+    return Unavailable("no leader is known; an election may be under way", code="no_leader")
+
+
+def starting() -> Unavailable:
+    return Unavailable("this node is starting; try again")
+
+
+def shutting_down() -> Unavailable:
+    return Unavailable("this node is shutting down; use another", code="shutting_down")
+
+
+def refusal(request_id: int, error: KvError) -> codec.Answer:
+    """Return the answer to a request that is wrong in itself. It is a result, not a `Failure`."""
+    result = model.ErrorResult(error.code, error.message, error.operation)
+    return codec.Answer(request_id, Raw(codec.encode_result(result)))
+
+
+def share_used(pool: str) -> Unavailable:
+    """Return the error for a client that may take no more of a pool (`kvstore/shares.py`)."""
+    return Unavailable(f"this access key has used its share of {pool}; try again in a moment", code="overloaded")
