@@ -11,7 +11,7 @@ import msgspec
 
 import kvstore
 from services.orders.payments.provider import Charge, ChargeEntry, RefundEntry
-from services.shared.store.ids import order_number
+from services.shared.store.ids import now_ms, order_number
 from services.tools.audit.run import Report, audit
 from tests.services.helpers.busy_shop import FixedBooks, Snapshot
 
@@ -686,3 +686,73 @@ async def refunded_for_no_order(it: Damaged) -> str:
 async def refunded_more_on_the_books(it: Damaged) -> str:
     it.refunds = [msgspec.structs.replace(entry, amount=entry.amount + 1) for entry in it.refunds]
     return f"{it.orders['returned']}:1:refund"
+
+
+@damage("erased_address")
+async def an_erased_customers_order_still_says_where_it_went(it: Damaged) -> str:
+    return await it.set(it.order("returned"), forget_by_ms=1)
+
+
+@damage("erased_address")
+async def no_job_takes_an_erased_customers_address(it: Damaged) -> str:
+    return await it.set(it.order("lines cancelled"), forget_by_ms=1)
+
+
+@damage("erased_notes")
+async def a_note_about_an_erased_customer(it: Damaged) -> str:
+    order = await it.read(it.order("returned"))
+    await it.put(f"erased-user/{order['user_id']}", b"{}")
+    return it.part("order-note", "returned")
+
+
+@damage("orphan")
+async def a_note_on_no_order(it: Damaged) -> str:
+    await it.put("order-note/9/000001", {**await it.read(it.part("order-note", "returned")), "order_id": 9})
+    return "order-note/9/000001"
+
+
+@damage("record_key")
+async def a_note_under_another_number(it: Damaged) -> str:
+    return await it.set(it.part("order-note", "returned"), number=2)
+
+
+@damage("unrecorded_price")
+async def a_price_that_somebody_changed_in_secret(it: Damaged) -> str:
+    return await it.set("product/cup", price=1)
+
+
+@damage("unrecorded_role")
+async def an_admin_whom_nobody_has_made(it: Damaged) -> str:
+    origin = {"address": "", "user_agent": "", "request_id": ""}
+    for at, (before, after) in enumerate([("customer", "staff"), ("staff", "customer")]):
+        changed = {"id": "a", "at_ms": now_ms() + at, "action": "role_changed", "actor": 1, "subject": 7, **origin}
+        await it.put(f"audit/{at:016d}/a", {"v": 1, **changed, "details": {"from": before, "to": after}})
+    user = {"id": 7, "email": "", "name": "", "age": 0, "password_hash": "", "created_ms": 0}
+    await it.put("user/7", {"v": 1, **user, "role": "admin"})
+    return "user/7"
+
+
+@damage("personal_data_in_clear")
+async def an_account_that_is_not_encrypted(it: Damaged) -> str:
+    user = {"id": 8, "email": "ada@example.com", "name": "Ada", "age": 36, "password_hash": "", "created_ms": 0}
+    await it.put("user/8", {"v": 1, **user, "role": "customer"})
+    return "user/8"
+
+
+@damage("return_index")
+async def a_return_that_nobody_sees(it: Damaged) -> str:
+    return await it.delete(f"open-return/decision/{LARGEST - it.orders['returned']:016d}")
+
+
+@damage("return_index")
+async def goods_are_awaited_before_the_decision(it: Damaged) -> str:
+    key = f"open-return/goods/{LARGEST - it.orders['returned']:016d}"
+    await it.put(key, b"")
+    return key
+
+
+@damage("return_index")
+async def an_open_return_of_an_order_without_returns(it: Damaged) -> str:
+    key = f"open-return/decision/{LARGEST - it.orders['placed']:016d}"
+    await it.put(key, b"")
+    return key

@@ -21,6 +21,7 @@ import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.shared.store.ids import now_ms
+from services.shared.store.records import encode
 from services.shared.store.sessions import session_key
 from services.shared.web.client_addresses import PROXIES, Proxies
 from services.shared.web.limits import Allowance
@@ -33,6 +34,7 @@ from services.users.credentials import read_user, write_user
 from services.users.erased_list import ErasedList
 from services.users.mailers import Mail
 from services.users.passwords import Passwords
+from services.users.records import Session
 from services.users.service import Settings, UserService
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program
@@ -167,7 +169,7 @@ class Shop:
         number = next(_numbers)
         session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
         if session:
-            await self.store.put(session_key(number, session), b"{}")
+            await self.store.put(session_key(number, session), blank_session(number, session))
         return Person(number, f"{role}{number}@example.com", await self._tokens.issue(number, role, session))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
@@ -253,3 +255,8 @@ async def problem(answer: ClientResponse, status: int, code: str) -> dict[str, A
     assert isinstance(found["errors"], list)
     assert all(error["code"] and error["message"] and isinstance(error["pointer"], str) for error in found["errors"])
     return found
+
+
+def blank_session(user_id: int, session_id: str) -> bytes:
+    """Return the record of a session that has no refresh token and no personal data."""
+    return encode(Session(session_id, user_id, 0, 0, 0, "", "", "", "", ""))

@@ -16,7 +16,6 @@ from services.tools.audit import run
 from services.tools.audit.command import COULD_NOT, print_report
 from services.tools.audit.findings import CODES, KEPT_OF_CODE_MAX, Violation
 from services.tools.audit.run import CannotAudit, Report, audit
-from tests.services.helpers import damaged_addresses, damaged_records, damaged_returns  # noqa: F401  more of them
 from tests.services.helpers.busy_shop import FixedBooks, Snapshot, take_snapshot
 from tests.services.helpers.damages import DAMAGES, Damage, Damaged
 

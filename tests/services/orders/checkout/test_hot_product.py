@@ -101,7 +101,7 @@ async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: 
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
     ):
         tokens = Tokens(SigningKeys(store))
-        await store.put(session_key(1, "shift"), b"{}")
+        await store.put(session_key(1, "shift"), blank_session(1, "shift"))
         staff = {"Authorization": f"Bearer {await tokens.issue(1, Role.STAFF, 'shift')}"}
         product = {"name": "The hot one", "price": 100, "currency": "EUR"}
         async with session.put(f"{one.url}/v1/products/{SKU}", json=product, headers=staff) as answer:
