@@ -26,8 +26,9 @@ from kvstore.cli.text import as_json, check_output, for_people, print_json, prin
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
-from kvstore.protocol.model import ANYBODY, AccessKey
+from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_of, new_secret
+from kvstore.protocol.versions import WITH_APPEND
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -54,17 +55,19 @@ def group() -> None:
 
 
 def rights_options(command: F) -> F:
-    """Add the options for rights. The command gets `read`, `write` and `read_write`, as bytes, and `admin`."""
+    """Add the options for rights. The command gets an argument for each."""
     prefixes = partial(click.option, multiple=True, type=BYTES, metavar="PREFIX")
     for option in (
         click.option("--admin", is_flag=True, help="Allow everything: members, access keys, backups, all records."),
         click.option(
-            "--write",
-            multiple=True,
-            type=BYTES,
-            metavar="PREFIX",
-            help="Allow to put these records, but not to read them.",
+            "--retention",
+            "retention_s",
+            type=Number(1, LEASE_TTL_MS_MAX // 1000),
+            metavar="SECONDS",
+            help="With --append: allow leases there that still last for this time. Without it, no lease is allowed.",
         ),
+        prefixes("--append", help="Allow to create these records, but never to change or delete them. Beats --write."),
+        prefixes("--write", help="Allow to put these records, but not to read them."),
         prefixes("--read", help="Allow to read and watch these records."),
         prefixes("--read-write", help="Allow to read and change these records."),
     ):
@@ -76,10 +79,20 @@ class _Rights:
     """The rights that the options of a command ask for."""
 
     def __init__(
-        self, read: tuple[str, ...], write: tuple[str, ...], read_write: tuple[str, ...], encoding: str
+        self,
+        read: tuple[str, ...],
+        write: tuple[str, ...],
+        read_write: tuple[str, ...],
+        append: tuple[str, ...],
+        retention_s: float | None,
+        encoding: str,
     ) -> None:
         self.read = [to_bytes(prefix, encoding) for prefix in (*read, *read_write)]
         self.write = [to_bytes(prefix, encoding) for prefix in (*write, *read_write)]
+        self.append = [to_bytes(prefix, encoding) for prefix in append]
+        self.retention_s = retention_s or 0
+        if retention_s and not append:
+            raise click.UsageError("--retention is about the records of --append: give that too")
 
 
 @group.command()
@@ -97,6 +110,8 @@ def add(
     read: tuple[str, ...],
     write: tuple[str, ...],
     read_write: tuple[str, ...],
+    append: tuple[str, ...],
+    retention_s: float | None,
     admin: bool,
     certificate: bool,
     encoding: str,
@@ -108,6 +123,7 @@ def add(
     \b
       kvstore access add reports --read order/ --read user/
       kvstore access add backup --read ''                  every record
+      kvstore access add shop --read-write shop/ --append shop/audit/
 
     The URL has the secret of the key. It is shown only once. Put the line into the environment of the program.
 
@@ -119,13 +135,20 @@ def add(
       kvstore access add ops --admin                       then a key for each program, and restart the programs
       KVSTORE_URL=… kvstore access remove anybody          at the end, with the URL of `ops`
     """
-    rights = _Rights(read, write, read_write, encoding)
+    rights = _Rights(read, write, read_write, append, retention_s, encoding)
     secret = "" if certificate or name == ANYBODY else new_secret()
 
     async def create(client: Client) -> Cluster:
         cluster = await _cluster(client, connection)
         creating = client.access_add(
-            name, read=rights.read, write=rights.write, admin=admin, secret=secret, certificate=certificate
+            name,
+            read=rights.read,
+            write=rights.write,
+            append=rights.append,
+            retention_s=rights.retention_s,
+            admin=admin,
+            secret=secret,
+            certificate=certificate,
         )
         await _made_sure(creating, connection, cluster, Credentials(name, secret))
         return cluster
@@ -186,6 +209,8 @@ def change(
     read: tuple[str, ...],
     write: tuple[str, ...],
     read_write: tuple[str, ...],
+    append: tuple[str, ...],
+    retention_s: float | None,
     admin: bool,
     encoding: str,
     output: str,
@@ -198,8 +223,17 @@ def change(
 
     A right that is taken away is gone for every request that comes after this command, and watches that need it end.
     """
-    rights = _Rights(read, write, read_write, encoding)
-    connection.call(lambda client: client.access_change(name, read=rights.read, write=rights.write, admin=admin))
+    rights = _Rights(read, write, read_write, append, retention_s, encoding)
+
+    async def replace_rights(client: Client) -> None:
+        # During an upgrade, no key has the right to append yet. Other rights must be taken away without waiting for it.
+        is_named = bool(rights.append) or (await client.status()).cluster_version >= WITH_APPEND
+        append, retention_s = (rights.append, rights.retention_s) if is_named else (None, None)
+        await client.access_change(
+            name, read=rights.read, write=rights.write, append=append, retention_s=retention_s, admin=admin
+        )
+
+    connection.call(replace_rights)
     print_result(output, {"name": name}, f"{name} has these rights now")
 
 
@@ -297,7 +331,11 @@ def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     ends_ms = max((secret.until_ms for secret in key.secrets), default=0)
     ends = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(ends_ms / 1000))}"
     secrets_told = ends if ends_ms else str(len(key.secrets)) if key.secrets else _WITHOUT_SECRET[key.name == ANYBODY]
-    return key.name, told(key.read), f"{told(key.write)}{' (admin)' if key.admin else ''}", secrets_told
+    writes = f"{told(key.write)}{' (admin)' if key.admin else ''}"
+    if key.append:
+        retention = f", kept at least {key.retention_ms / 1000:.0f} s" if key.retention_ms else ""
+        writes += f" (only append: {told(key.append)}{retention})"
+    return key.name, told(key.read), writes, secrets_told
 
 
 @group.command()

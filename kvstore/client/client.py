@@ -20,6 +20,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Seque
 from inspect import isawaitable
 from typing import Literal, TypeVar, cast
 
+from msgspec.structs import asdict
+
 from kvstore.client.arguments import bounds, check_bytes, check_int, checked_timeout, ttl_ms
 from kvstore.client.call import AdminCall, Call, ReadCall
 from kvstore.client.cluster_file import ClusterFile
@@ -76,6 +78,7 @@ from kvstore.protocol.model import (
     RevokedList,
     RevokeLease,
     SetAccess,
+    SetAppendAccess,
     SortBy,
     Txn,
     TxnResult,
@@ -777,6 +780,8 @@ class Client:
         *,
         read: Sequence[bytes] = (),
         write: Sequence[bytes] = (),
+        append: Sequence[bytes] = (),
+        retention_s: float = 0,
         admin: bool = False,
         secret: str = "",
         certificate: bool = False,
@@ -788,6 +793,10 @@ class Client:
 
         - `read`, `write`: the prefixes of the records that the key may read, and may write. `b""` is every record. A
           key that changes numbers or deletes also needs to read.
+        - `append`: the prefixes below which the key may only create records, even if `write` covers them. It cannot
+          change or delete one there: a put of an existing key raises `Refused` with the code `record_exists`.
+        - `retention_s`: the key may put such a record under a lease that still lasts for this many seconds. With 0, it
+          may use no lease there.
         - `admin`: the key may do everything. The first access key must be an admin key, and from then on every client
           needs a key.
         - `secret`: a secret of your own choice, at least 32 random characters. Without it, the client makes one.
@@ -800,6 +809,7 @@ class Client:
         secret = "" if certificate or name == ANYBODY else check_secret(secret or new_secret())
         hashed = hash_of(secret) if secret else b""
         request = SetAccess(name, True, _prefixes(read), _prefixes(write), bool(admin), hashed)
+        request = _with_append(request, append or None, retention_s or None)
         expect(await self._write(request, timeout), DoneResult)
         return secret
 
@@ -809,6 +819,8 @@ class Client:
         *,
         read: Sequence[bytes] | None = None,
         write: Sequence[bytes] | None = None,
+        append: Sequence[bytes] | None = None,
+        retention_s: float | None = None,
         admin: bool | None = None,
         timeout: float | None = None,
     ) -> None:
@@ -827,7 +839,7 @@ class Client:
             None if write is None else _prefixes(write),
             None if admin is None else bool(admin),
         )
-        expect(await self._write(request, timeout), DoneResult)
+        expect(await self._write(_with_append(request, append, retention_s), timeout), DoneResult)
 
     async def access_remove(self, name: str, *, timeout: float | None = None) -> None:
         """Remove an access key. Every node refuses it from then on, and ends its connections and watches.
@@ -1068,6 +1080,17 @@ def _encode(request: model.Mutation | model.Read) -> bytes:
         return codec.encode_request(request)
     except (OverflowError, RecursionError) as error:
         raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
+
+
+def _with_append(request: SetAccess, append: Sequence[bytes] | None, retention_s: float | None) -> SetAccess:
+    """Return the request that also sets these rights. If both are None, it works with clusters before version 8."""
+    if append is None and retention_s is None:
+        return request
+    return SetAppendAccess(
+        **asdict(request),
+        append=None if append is None else _prefixes(append),
+        retention_ms=None if retention_s is None else ttl_ms(retention_s) if retention_s else 0,
+    )
 
 
 def _prefixes(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:

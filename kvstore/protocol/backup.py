@@ -1,6 +1,6 @@
 """The file format of a backup. `kvstore backup` writes such a file, and `kvstore restore` reads it.
 
-    magic                   b"kvstore backup 4\\n"
+    magic                   b"kvstore backup 5\\n"
     chunk*                  length and CRC32C (4 bytes each, big-endian), then msgpack, compressed with zlib
 
 Each chunk is one of the structs below: first a `Header`, then `Access` and `Revoked` if there are access keys and
@@ -34,7 +34,7 @@ from kvstore.protocol.packing import pack
 
 T = TypeVar("T")
 
-FORMAT = 4
+FORMAT = 5
 # Formats from this one on differ only in what they may hold.
 _OLDEST = 2
 _MAGIC_STEM = b"kvstore backup "

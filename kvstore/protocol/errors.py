@@ -108,6 +108,7 @@ REFUSED_CODES = frozenset(
         "overflow",  # Add would leave the signed 64-bit range
         "lease_not_found",  # it was never granted, was revoked, or has expired
         "lease_exists",
+        "record_exists",  # the access key may only append there
         "lock_not_held",
         "quota_exceeded",  # the store is as large as its quota allows: it refuses new lasting records
         "lease_full",  # too many records under one lease

@@ -115,7 +115,11 @@ class AccessSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A client's name and its rights: the prefixes of the records that it may `read` and `write`, and whether it may do
-    everything (`admin`). `number` is never used again. While a secret is being replaced, two `secrets` are valid."""
+    everything (`admin`). `number` is never used again. While a secret is being replaced, two `secrets` are valid.
+
+    Below the prefixes in `append`, the key may only create records, whatever `write` says. It may put them under a
+    lease only if that lease still lasts for `retention_ms`. With 0, it may use no lease there.
+    """
 
     name: str
     number: int
@@ -123,6 +127,8 @@ class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     write: tuple[bytes, ...]
     admin: bool
     secrets: tuple[AccessSecret, ...] = ()
+    append: tuple[bytes, ...] = ()
+    retention_ms: int = 0
 
 
 # --- operations: requests of their own, or parts of a transaction ----------------------------------------------------
@@ -338,6 +344,16 @@ class SetAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     secret: bytes = b""
 
 
+class SetAppendAccess(SetAccess, frozen=True, gc=False, tag=36):
+    """A `SetAccess` that also sets `append` and `retention_ms` of the `AccessKey`. None leaves each as it is.
+
+    It is a request of its own, so that nodes before version 8 can still read a plain `SetAccess`.
+    """
+
+    append: tuple[bytes, ...] | None = None
+    retention_ms: int | None = None
+
+
 class RemoveAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=31):
     """Remove an access key. Its connections and watches end."""
 
@@ -458,6 +474,7 @@ Mutation = Union[
     ExpireLeases,
     RaiseVersion,
     SetAccess,
+    SetAppendAccess,
     RemoveAccess,
     AddSecret,
     EndSecret,

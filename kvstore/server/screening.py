@@ -82,7 +82,7 @@ class Screening:
     def _pass_on(self, write: codec.Write, reply: Reply, actor: int) -> None:
         access = self._machine().access
         rights = access.rights(actor)
-        if rights is not None and not rights.writes.prefixes:
+        if rights is not None and not rights.puts:
             now = self._now()
             cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
             until = max(now, self._paid_until.get(rights.number, now)) + cost_s

@@ -23,8 +23,9 @@ from __future__ import annotations
 
 import hmac
 from copy import copy
+from typing import cast
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
@@ -39,10 +40,11 @@ from kvstore.protocol.model import (
     SetAccess,
 )
 from kvstore.protocol.secret import hash_of
+from kvstore.redis.database import REDIS_ROOT
 from kvstore.shares import ADMINS
 from kvstore.state import layout
 from kvstore.state.layout import ACCESS, FORMAT, M_ACCESS, REVOKED, AccessRecord, check_format, family_end
-from kvstore.state.rights import EVERYTHING, Rights
+from kvstore.state.rights import EVERYTHING, Prefixes, Rights
 from kvstore.state.storage import Batch, Storage
 
 NOBODY, NODE = 0, 1
@@ -125,7 +127,7 @@ class Access:
             size_bytes += len(layout.encode(key))
             if keys and size_bytes > model.RESULT_BYTES_MAX:
                 return AccessList(tuple(keys), True)
-            keys.append(key)
+            keys.append(_shortest(key))
         return AccessList(tuple(keys))
 
     def due_secret(self, log_time_ms: int) -> EndSecret | None:
@@ -156,16 +158,17 @@ class Access:
                 last += 1
                 secrets = (AccessSecret(last, request.secret),)
             rights = request.read or (), request.write or (), bool(request.admin)
-            by_name[request.name] = AccessKey(request.name, number, *rights, secrets)
+            by_name[request.name] = _with_append(AccessKey(request.name, number, *rights, secrets), request)
         elif key is None:
             raise Refused(f"there is no access key {request.name!r}", code="access_key_unknown")
         elif isinstance(request, SetAccess):
-            by_name[key.name] = replace(
+            changed = replace(
                 key,
                 read=key.read if request.read is None else request.read,
                 write=key.write if request.write is None else request.write,
                 admin=key.admin if request.admin is None else request.admin,
             )
+            by_name[key.name] = _with_append(changed, request)
         elif isinstance(request, AddSecret):
             if len(key.secrets) != 1:
                 raise _cannot_rotate(key)
@@ -217,7 +220,7 @@ class Access:
             if key is None:
                 batch.delete(ACCESS + name.encode())
             else:
-                batch.put(ACCESS + name.encode(), layout.encode(AccessRecord(FORMAT, key)))
+                batch.put(ACCESS + name.encode(), layout.encode(AccessRecord(FORMAT, _shortest(key))))
         if self.revoked is not before.revoked:
             for name in sorted(before.revoked.keys() - self.revoked.keys()):
                 batch.delete(REVOKED + name.encode())
@@ -227,7 +230,29 @@ class Access:
 
     def observable(self) -> list[AccessKey]:
         """Return all keys, in order."""
-        return [key for _, key in sorted(self.by_name.items())]
+        return [_shortest(key) for _, key in sorted(self.by_name.items())]
+
+
+def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
+    """Return the key with the right to append that the request gives it. Raises `Refused` if that could not be kept."""
+    if isinstance(request, model.SetAppendAccess):
+        key = replace(
+            key,
+            append=key.append if request.append is None else request.append,
+            retention_ms=key.retention_ms if request.retention_ms is None else request.retention_ms,
+        )
+    if key.append and key.admin:
+        raise Refused("an admin key may do everything, so it cannot be limited to appending: give only one of the two")
+    # A Redis command also changes records that it does not name, such as the members of keys that have expired.
+    if key.append and Prefixes(key.append).touch(REDIS_ROOT, model.prefix_end(REDIS_ROOT)):
+        raise Refused(f"Redis keys cannot be append-only: choose a prefix that has no keys of {REDIS_ROOT.decode()}")
+    return key
+
+
+def _shortest(key: AccessKey) -> AccessKey:
+    """Return a key in the form in which it is encoded. If the fields of version 8 are unused, they are left out. So
+    earlier programs can read it, and compute the same digest."""
+    return key if key.append or key.retention_ms else cast(AccessKey, astuple(key)[:-2])
 
 
 def _cannot_rotate(key: AccessKey) -> Refused:

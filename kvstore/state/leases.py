@@ -201,7 +201,7 @@ class LeaseChanges:
     costs the same however many records the lease has.
     """
 
-    __slots__ = ("_base", "_more_keys", "_usage", "attached", "changed", "count", "granted", "rights")
+    __slots__ = ("_base", "_more_keys", "_usage", "attached", "changed", "count", "granted", "now_ms", "rights")
 
     def __init__(self, base: Leases) -> None:
         self._base = base
@@ -213,6 +213,8 @@ class LeaseChanges:
         self._usage = base.usage  # it is copied before its first change
         self.rights = EVERYTHING
         """The rights of the client whose request is being executed."""
+        self.now_ms = 0
+        """The log time of the entry."""
 
     def find(self, lease_id: int) -> Lease | None:
         if lease_id in self.changed:
@@ -286,6 +288,23 @@ class LeaseChanges:
         self._usage.add(owner, more)
         self.count += more
 
+    def check_append(self, before: bytes | None, lease_id: int) -> None:
+        """Check a put below a prefix where the client may only append. `before` is the record that it would replace.
+
+        Raises `Refused`: `record_exists`, `lease_not_found`, or `access_denied` if the lease could end too early.
+        """
+        name, retention_ms = self.rights.name, self.rights.retention_ms
+        if before is not None:
+            raise Refused(f"this record exists, and {name} may only append here: use a new key", code="record_exists")
+        if not retention_ms:
+            raise Refused(f"{name} may only append here, and has no retention: use no lease", code="access_denied")
+        if self.need_own(lease_id).deadline_ms < self.now_ms + retention_ms:
+            raise Refused(
+                f"{name} may only append here, and lease {lease_id} ends within its retention of {retention_ms} ms: "
+                "use a lease that lasts longer",
+                code="access_denied",
+            )
+
     def check_writable(self, lease_id: int, work: Work) -> None:
         """Raise `Refused(access_denied)` if the client may not write all records of its lease any more.
 
@@ -294,7 +313,7 @@ class LeaseChanges:
         """
         known = dict.fromkeys(self.need_own(lease_id).keys, True) | self.attached.get(lease_id, {})
         for key in work.each(known, 1):
-            if known[key] and not key.startswith(self.rights.writes.prefixes):
+            if known[key] and not self.rights.may_write(key):
                 message = f"{self.rights.name} may not write all records of lease {lease_id}, so it cannot renew it"
                 raise Refused(message, code="access_denied")
 

@@ -268,6 +268,7 @@ class Machine:
         view = Overlay(self._records, self._leases, self._access, self._version, rules)
         sessions = self._sessions
         sessions.begin(index, log_time_ms)
+        view.leases.now_ms = log_time_ms
         admit, settle, execute = sessions.admit, sessions.settle, txn.execute
         view.prefetch(named_keys([item.request for item in entry.items]))
         # A leader that did not know the access keys yet has left out who sent each request.

@@ -70,6 +70,8 @@ class Restoring:
                 put = self._batch.put
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
+        if any(key.append or key.retention_ms for key in keys):
+            self._version = max(self._version, versions.WITH_APPEND)
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(numbers)).prepare(self._batch, Access({}, 0))
 

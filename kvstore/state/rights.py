@@ -3,13 +3,17 @@
 | a request that | needs the right |
 |---|---|
 | reads, counts, compares, hashes or watches records | to read all keys of its range |
-| puts a record | to write the key |
+| puts a record | to write the key, or to append there |
 | adds to a number, deletes, or returns the old record | to write and to read: the answer says what was there |
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
-| grants a lease | to write any key |
+| grants a lease | to write or append anywhere |
 | lists leases, access keys or revoked certificates, or makes a backup | to read all keys |
 | runs Redis commands | for each block: to read the keys of its commands, and to write those of commands that write |
 | changes members, access keys or versions, revokes certificates, compacts, or hands over the leadership | admin |
+
+Below a prefix where a key may **append**, it has no right to write, even if a wider prefix gives it one. Two things
+about its puts there depend on the state, and `LeaseChanges.check_append` decides them: the record must be new, and a
+lease must last for the key's retention. A lease never gets shorter, and to revoke it needs the right to write.
 
 The record of a large Redis key names the records of its members. A made-up record could name the members of another
 key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`). This also
@@ -22,7 +26,7 @@ These rules, and the words of the refusals, are a part of the replicated state (
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 
 from kvstore.protocol import versions
 from kvstore.protocol.errors import Refused
@@ -92,17 +96,29 @@ class Prefixes:
         bound = self._ends[at]
         return not bound or bool(end and end <= bound)
 
+    def touch(self, start: bytes, end: bytes | None) -> bool:
+        """Return True if the key `start`, or any key of the range, is in the set."""
+        if end is None:
+            return start.startswith(self.prefixes)
+        if end and end <= start:
+            return False
+        at = (bisect_left(self._starts, end) if end else len(self._starts)) - 1  # the last one that begins before `end`
+        return at >= 0 and (not self._ends[at] or start < self._ends[at])
+
 
 class Rights:
     """The rights of one access key. `number` is that of the key, and `name` is how refusals call it."""
 
     __slots__ = (
+        "appends",
         "has_some_redis_keys",
         "is_admin",
         "name",
         "number",
         "only_commands_since",
+        "puts",
         "reads",
+        "retention_ms",
         "uses_redis",
         "writes",
     )
@@ -113,6 +129,10 @@ class Rights:
         self.is_admin = key.admin
         self.reads = Prefixes((b"",) if key.admin else key.read)
         self.writes = Prefixes((b"",) if key.admin else key.write)
+        self.appends = Prefixes(key.append)
+        self.retention_ms = key.retention_ms
+        self.puts = self.writes.prefixes + key.append
+        """The prefixes below which the key may put at least new records."""
         has_all = self.writes.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
         self.has_some_redis_keys = not has_all and any(map(_is_redis_key, key.write))
         self.uses_redis = any(
@@ -137,7 +157,7 @@ class Rights:
             return
         kind = type(request)
         if kind is Put:
-            if not request.key.startswith(self.writes.prefixes):  # type: ignore[attr-defined]
+            if not request.key.startswith(self.puts):  # type: ignore[attr-defined]
                 raise self._denied("write", request.key, None)  # type: ignore[attr-defined]
             if request.prev:  # type: ignore[attr-defined]
                 self.check_read(request.key, None)  # type: ignore[attr-defined]
@@ -154,7 +174,7 @@ class Rights:
         elif kind in _READS_ALL:
             self.check_read(b"", b"")
         elif kind is GrantLease:
-            if not self.writes.prefixes:
+            if not self.puts:
                 raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED)
         elif kind not in _FREE:
             raise self.needs_admin()
@@ -166,8 +186,14 @@ class Rights:
 
     def check_write(self, start: bytes, end: bytes | None) -> None:
         """Raise `Refused(access_denied)` if the key may not write this key or range."""
+        if self.appends.prefixes and self.appends.touch(start, end):
+            raise self._denied("change or delete", start, end, ": it may only append there")
         if not self.writes.hold(start, end):
             raise self._denied("write", start, end)
+
+    def may_write(self, key: bytes) -> bool:
+        """Return whether the access key may change and delete this record."""
+        return key.startswith(self.writes.prefixes) and not key.startswith(self.appends.prefixes)
 
     def needs_admin(self) -> Refused:
         """Return the refusal of a request that only an admin key may send."""
@@ -187,14 +213,14 @@ class Rights:
                 refusal.operation = (position, *refusal.operation)
                 raise
 
-    def _denied(self, verb: str, start: bytes, end: bytes | None) -> Refused:
+    def _denied(self, verb: str, start: bytes, end: bytes | None, why: str = "") -> Refused:
         if end is None:
             what = _shown(start)
         elif not start and not end:
             what = "all keys"
         else:
             what = f"all keys from {_shown(start)}" + (f" up to {_shown(end)}" if end else " on")
-        return Refused(f"{self.name} may not {verb} {what}", code=_DENIED)
+        return Refused(f"{self.name} may not {verb} {what}{why}", code=_DENIED)
 
 
 EVERYTHING = Rights(AccessKey("", 0, (), (), True))

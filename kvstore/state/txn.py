@@ -135,6 +135,9 @@ def _put_record(put: Put, before: bytes | None, revision: int) -> bytes:
 def _put_alone(view: Overlay, put: Put) -> PutResult:
     key = put.key
     before = view.get(key)
+    appends = view.leases.rights.appends.prefixes
+    if appends and (before is not None or put.lease) and key.startswith(appends):
+        view.leases.check_append(before, put.lease)
     if before is not None and len(before) >= LARGE_BYTES:
         view.budget.next_request()
         count_replaced(view, key, before)
@@ -228,6 +231,7 @@ class _Run:
         # Put and Add are written out here, because most operations of a busy store are of these kinds.
         get, writes, replaced, revision = self._view.get, self._writes, self._before, self._revision
         was_put = PutResult(revision)
+        appends = self._view.leases.rights.appends.prefixes
         for operation in operations:
             if type(operation) is Put:
                 key, lease = operation.key, operation.lease
@@ -239,6 +243,8 @@ class _Run:
                         count_replaced(self._view, key, before)
                     packed = _put_record(operation, before, revision)
                 if lease or before is not None:
+                    if appends and key.startswith(appends):
+                        self._view.leases.check_append(before, lease)
                     self._move_to_lease(lease, key, before, len(packed))
                 writes[key] = packed
                 if operation.prev and before is not None:

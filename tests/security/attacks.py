@@ -205,6 +205,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/server/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
         "kvstore/state/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
     ),
+    "rewritten-log": ("kvstore/state/test_append.py",),
     "foreign-leases": (
         "kvstore/state/test_access.py::test_a_lease_looks_missing_to_all_other_keys",
         "kvstore/state/test_access.py::test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_read_them",

@@ -66,7 +66,13 @@ async def test_from_the_first_key_to_the_last(
         shell.use(made["url"])
         await shell("get", "order/1")
         shell.use(line)
+        await shell("access", "change", "shop", "--read-write", "order/", "--append", "order/1", "--retention", "60")
+        assert "order/ (only append: order/1, kept at least 60 s)" in await shell("access", "list")
+        shell.use(made["url"])
+        assert "[record_exists]" in await shell("put", "order/1", "two", code=1)
+        shell.use(line)
         await shell("access", "change", "shop", "--read", "order/")
+        assert "append" not in await shell("access", "list")
         await shell("access", "remove", "shop")
         assert "[admin_key_needed]" in await shell("access", "remove", "ops", code=1)
 

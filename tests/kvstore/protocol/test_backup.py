@@ -128,7 +128,7 @@ def begins(line: bytes, *header: object) -> bytes:
 
 
 def test_a_newer_format_must_be_named_by_the_line_and_the_header() -> None:
-    for number in (5, 10, 1000):
+    for number in (6, 10, 1000):
         assert code_of(begins(b"kvstore backup %d\n" % number, number, "other", ["fields"])) == "backup_format_newer"
     whole = written()
     for number in (0, 1, 3, 9):

@@ -3,7 +3,7 @@
     .venv/bin/python -m tests.kvstore.state.access_rights --requests 100000
 
 The model knows a small world of keys. It asks for each key in the range of a request whether a prefix allows it. The
-product has sorted intervals instead.
+product has sorted intervals instead. No request may change a record below a prefix where its key may only append.
 """
 
 from __future__ import annotations
@@ -52,6 +52,9 @@ def may(key: AccessKey, request: Any) -> bool:
         keys = [start] if end is None else [one for one in WORLD if in_range(one, start, end)]
         return all(any(one.startswith(prefix) for prefix in prefixes) for one in keys)
 
+    def appends_in(start: bytes, end: bytes | None) -> bool:
+        return any(one.startswith(key.append) for one in WORLD if in_range(one, start, end))
+
     if key.admin:
         return True
     if isinstance(request, Txn):
@@ -60,13 +63,15 @@ def may(key: AccessKey, request: Any) -> bool:
     if isinstance(request, (Range, Digest)):
         return all_of(key.read, request.start, request.end)
     if isinstance(request, Put):
-        return all_of(key.write, request.key, None) and (not request.prev or all_of(key.read, request.key, None))
+        return all_of(key.write + key.append, request.key, None) and (
+            not request.prev or all_of(key.read, request.key, None)
+        )
     if isinstance(request, (Add, Delete)):
         start, end = (request.key, None) if isinstance(request, Add) else (request.start, request.end)
-        return all_of(key.write, start, end) and all_of(key.read, start, end)
+        return all_of(key.write, start, end) and all_of(key.read, start, end) and not appends_in(start, end)
     if isinstance(request, (ListLeases, ListAccess, Export)):
         return all_of(key.read, b"", b"")
-    return isinstance(request, GrantLease) and bool(key.write)
+    return isinstance(request, GrantLease) and bool(key.write + key.append)
 
 
 # --- random requests --------------------------------------------------------------------------------------------------
@@ -82,7 +87,9 @@ class Requests:
     def rights(self) -> AccessKey:
         chance = self._chance
         read, write = (tuple({self.key() for _ in range(chance.choice([0, 1, 1, 2, 4]))}) for _ in "rw")
-        return AccessKey("shop", 2, read, write, chance.random() < 0.05, (model.AccessSecret(ACTOR, bytes(32)),))
+        is_admin = chance.random() < 0.05
+        append = () if is_admin else tuple({self.key(1) for _ in range(chance.choice([0, 0, 1, 3]))})
+        return AccessKey("shop", 2, read, write, is_admin, (model.AccessSecret(ACTOR, bytes(32)),), append)
 
     def range(self) -> tuple[bytes, bytes | None]:
         start, end = self.key(), self._chance.choice([None, b"", self.key(), self.key(), model.prefix_end(self.key())])
@@ -122,6 +129,7 @@ def compare(seed: int, count: int) -> tuple[int, int]:
         key = requests.rights()
         machine = Machine(MemoryDisk().open, "state")
         machine._access = Access({"shop": key, "ops": admin}, 9)
+        appended: set[model.Record] = set()
         for _ in range(min(200, count - judged)):
             judged += 1
             request = requests.operation() if chance.random() < 0.85 else requests.other()
@@ -138,6 +146,10 @@ def compare(seed: int, count: int) -> tuple[int, int]:
                 [answer] = decoded(machine.apply(machine.applied_index + 1, 1, DATA, payload))
                 assert (code_of(answer) != "access_denied") is expected, where
                 assert expected or machine.revision == before, f"{where} changed something"
+                if key.append and machine.revision != before:
+                    records = decoded([machine.read(Range(b"", b""))])[0].records
+                    assert appended <= set(records), f"{where} changed a record that was appended"
+                    appended = {record for record in records if record.key.startswith(key.append)}
             allowed += expected
         machine.close()
     return allowed, judged - allowed
