@@ -32,9 +32,9 @@ from kvstore.cli.text import (
     write_bytes,
 )
 from kvstore.client.client import Client
-from kvstore.client.transaction import key_after
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
+from kvstore.protocol.model import key_after
 
 NOT_FOUND = 6
 

@@ -39,6 +39,7 @@ order yet:
 The operations and their fields:
   put      key, value, lease, prev
   add      key, delta, min, max
+  append   prefix, value, lease
   delete   start, end, prev
   range    start, end, limit, revision, keys_only, count_only, reverse
   txn      compare, success, failure
@@ -92,6 +93,12 @@ class _Add(Struct, forbid_unknown_fields=True):
     max: int | None = None
 
 
+class _Append(Struct, forbid_unknown_fields=True):
+    prefix: Text
+    value: Text
+    lease: int = 0
+
+
 class _Compare(Struct, forbid_unknown_fields=True):
     key: Text
     target: str
@@ -107,6 +114,7 @@ class _Operation(Struct, forbid_unknown_fields=True):
     delete: _Delete | None = None
     range: _Range | None = None
     add: _Add | None = None
+    append: _Append | None = None
     txn: _Txn | None = None
 
 
@@ -127,6 +135,7 @@ _OPERATIONS: dict[str, type[model.Operation]] = {
     "delete": model.Delete,
     "range": model.Range,
     "add": model.Add,
+    "append": model.Append,
 }
 _TARGETS = {target.name.lower(): target for target in model.Target}
 
@@ -159,7 +168,9 @@ def _operation(given: _Operation) -> model.Operation:
     named = {field: value for field, value in asdict(given).items() if value is not None}
     if len(named) != 1:
         what = " and ".join(named) or "nothing"
-        raise click.UsageError(f"an operation must be one of put, delete, range, add and txn; here it is {what}")
+        raise click.UsageError(
+            f"an operation is one of put, delete, range, add, append and txn; here it is {what}"
+        )
     ((name, fields),) = named.items()
     if isinstance(fields, _Txn):
         return _txn(fields)
@@ -213,6 +224,8 @@ def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> 
             )
         elif isinstance(part, model.AddResult):
             lines.append(f"{indent}add: now {part.value}")
+        elif isinstance(part, model.AppendResult):
+            lines.append(f"{indent}append: {for_people(part.key, encoding)}")
         else:
             lines.append(
                 f"{indent}delete: {part.deleted}" if isinstance(part, model.DeleteResult) else f"{indent}put: done"

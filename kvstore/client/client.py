@@ -33,7 +33,7 @@ from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.pool import Route
 from kvstore.client.session import WriteCall
 from kvstore.client.tls import ClientTls
-from kvstore.client.transaction import Transaction, key_after
+from kvstore.client.transaction import Transaction
 from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
 from kvstore.protocol import codec, limits, model
@@ -45,6 +45,8 @@ from kvstore.protocol.model import (
     Add,
     AddResult,
     AddSecret,
+    Append,
+    AppendResult,
     BackupResult,
     CommandsResult,
     Compact,
@@ -82,6 +84,7 @@ from kvstore.protocol.model import (
     SortBy,
     Txn,
     TxnResult,
+    key_after,
     prefix_end,
 )
 from kvstore.protocol.secret import check_secret, hash_of, new_secret
@@ -275,6 +278,24 @@ class Client:
                 check_int(name, number)
         return expect(await self._write(Add(key, delta, min, max), timeout), AddResult)
 
+    async def append(
+        self, prefix: bytes, value: bytes, *, lease: int = 0, timeout: float | None = None
+    ) -> AppendResult:
+        """Create a record whose key is `prefix` and the revision of this write. Returns the `key` and the `revision`.
+
+            result = await kv.append(b"log/", b"opened")
+            print(result.key)  # b"log/0000000000000000042-0000"
+
+        A later write always gets a greater key. So a reader who goes on at `key_after(last)` misses no record. `lease`
+        is the same as in `put`.
+
+        Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
+        """
+        check_bytes("prefix", prefix)
+        check_bytes("value", value)
+        check_int("lease", lease)
+        return expect(await self._write(Append(prefix, value, lease), timeout), AppendResult)
+
     async def txn(
         self,
         compare: Sequence[Compare] = (),
@@ -294,9 +315,9 @@ class Client:
         Returns a `TxnResult`. `succeeded` says whether the conditions held, and `results` has one result for each
         operation that was done. If a condition does not hold, that is not an error.
 
-        The operations are `Put`, `Delete`, `Add`, `Range` and `Txn`. Either all of them take effect, in one revision,
-        or none. If one of them cannot be done, the transaction raises `Refused`, and `operation` in the error says
-        which: `(1,)` is the second one. Examples are an `Add` below its `min`, and a key that is written twice.
+        The operations are `Put`, `Delete`, `Add`, `Append`, `Range` and `Txn`. Either all of them take effect, in one
+        revision, or none. If one of them cannot be done, the transaction raises `Refused`, and `operation` in the error
+        says which: `(1,)` is the second one. Examples are an `Add` below its `min`, and a key that is written twice.
 
         One transaction has at most 1,024 conditions and operations (`too_many_operations`). It may read 100,000
         records or 64 MiB, and delete or replace 25,000 records or 32 MiB (`range_too_large`).

@@ -3,7 +3,7 @@
 Rules
 
 - The first read is linearizable. It fixes R, the revision of the transaction. Every later read is at R.
-- Reads see the transaction's own writes.
+- Reads see the transaction's own writes, except for its appends: they get their keys at the commit.
 - The commit is one `Txn`. Its conditions check that nothing that was read has changed since R. A key must still have
   the `mod_revision` that was read (0 if it was absent). In a range, no record may be newer than R, and there must be as
   many records as before. So a record that appeared, changed or was deleted is always noticed, and there are no
@@ -37,9 +37,9 @@ from kvstore.protocol.errors import InternalError, Refused
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
-    KEY_BYTES_MAX,
     TXN_OPERATIONS_MAX,
     Add,
+    Append,
     Compare,
     Delete,
     Operation,
@@ -51,7 +51,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
     TxnResult,
-    prefix_end,
+    key_after,
     unchanged,
 )
 
@@ -74,6 +74,7 @@ class Transaction(AsyncBlock):
     """
 
     __slots__ = (
+        "_appends",
         "_commit",
         "_covered",
         "_points",
@@ -97,11 +98,12 @@ class Transaction(AsyncBlock):
         self._covered: dict[bytes, Record] = {}  # records from ranges that were read; the commit compares the ranges
         self._ranges: list[_RangeSeen] = []
         self._writes: dict[bytes, Put | Add | Delete] = {}
+        self._appends: list[Append] = []
         self.conflicted = False
         """True if the commit failed because another client was faster. A new attempt may succeed."""
         self.result: TxnResult | None = None
         """The answer to the commit, with one result for each key that was written, in the order of the first writes.
-        None before the commit, and if nothing was written."""
+        The results of the appends follow. None before the commit, and if nothing was written."""
 
     @property
     def revision(self) -> int | None:
@@ -213,6 +215,18 @@ class Transaction(AsyncBlock):
                 _as_added(added, self._known(key))
             self._write(added)
 
+    def append(self, prefix: bytes, value: bytes, *, lease: int = 0) -> None:
+        """Create a record at the commit, whose key is `prefix` and the revision of the commit. See `Client.append`.
+
+        This never conflicts with other clients. The reads of this transaction do not see the record. After the commit,
+        its key is in `result`.
+        """
+        self._check_open()
+        check_bytes("prefix", prefix)
+        check_bytes("value", value)
+        self._check_room()
+        self._appends.append(Append(prefix, value, lease))
+
     # --- life ---------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Transaction:
@@ -225,7 +239,7 @@ class Transaction(AsyncBlock):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._state = "ended"
-        if error is None and self._writes:
+        if error is None and (self._writes or self._appends):
             await self._try_commit()
 
     async def _try_commit(self) -> None:
@@ -234,7 +248,7 @@ class Transaction(AsyncBlock):
             newest = (self._snapshot or 0) + 1
             compares.append(Compare(start, Target.MOD_REVISION, Relation.LESS, newest, end))
             compares.append(Compare(start, Target.COUNT, Relation.EQUAL, held, end))
-        writes: tuple[Operation, ...] = tuple(self._writes.values())
+        writes: tuple[Operation, ...] = (*self._writes.values(), *self._appends)
         if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
             raise Refused(
                 f"this transaction has {len(writes)} writes and {len(compares)} checks of what it read; the limit is "
@@ -259,11 +273,15 @@ class Transaction(AsyncBlock):
 
     def _write(self, operation: Put | Add | Delete) -> None:
         key = operation.start if isinstance(operation, Delete) else operation.key
-        if key not in self._writes and len(self._writes) == TXN_OPERATIONS_MAX:
+        if key not in self._writes:
+            self._check_room()
+        self._writes[key] = operation
+
+    def _check_room(self) -> None:
+        if len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:
             raise Refused(
                 f"a transaction writes at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
             )
-        self._writes[key] = operation
 
     def _is_known(self, key: bytes) -> bool:
         return key in self._points or key in self._covered
@@ -349,12 +367,6 @@ class Transaction(AsyncBlock):
                 # With keys_only the value was not read, and nobody needs the sum.
                 by_key[key] = old if old is not None and keys_only else _as_added(write, old)
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
-
-
-def key_after(key: bytes) -> bytes:
-    """Return the smallest key after `key`. `range(key_after(last), end)` goes on after `last`, and an `end` of
-    `key_after(last)` still includes `last`. For the largest possible key it returns `b""`, no bound."""
-    return key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
 
 
 def _as_written(write: Put, old: Record | None) -> Record:

@@ -12,10 +12,9 @@ from msgspec import Struct
 from kvstore.client.backup import Progress
 from kvstore.client.client import Client
 from kvstore.client.members import member_status, newest_status
-from kvstore.client.transaction import key_after
 from kvstore.protocol.backup import PagedHash
 from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import Member
+from kvstore.protocol.model import Member, key_after
 
 Status = Literal["same", "differs", "unreachable", "another node", "no client address"]
 

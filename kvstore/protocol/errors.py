@@ -108,7 +108,7 @@ REFUSED_CODES = frozenset(
         "overflow",  # Add would leave the signed 64-bit range
         "lease_not_found",  # it was never granted, was revoked, or has expired
         "lease_exists",
-        "record_exists",  # the access key may only append there
+        "record_exists",  # an Append, or a put of an access key that may only append there, has met a record
         "lock_not_held",
         "quota_exceeded",  # the store is as large as its quota allows: it refuses new lasting records
         "lease_full",  # too many records under one lease

@@ -15,6 +15,7 @@ from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     Add,
+    Append,
     Compact,
     Compare,
     Delete,
@@ -36,6 +37,7 @@ _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _SHA256_BYTES = 32
 _YEAR_10000_S = 253_402_300_800  # no certificate can name a later time
 _VALUE = Target.VALUE
+_ANY_SUFFIX = model.append_key(b"", 0)
 # The name of the only node of a store that runs inside a program.
 EMBEDDED_NODE = "embedded"
 # The default quota, for records and history together. A larger store works. But then starts, backups and joins take
@@ -51,7 +53,7 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
     if type(request) is Txn:
         if not _is_plain(request):
             _check_txn(request, (), 1)
-    elif kind in (Put, Delete, Range, Add):
+    elif kind in (Put, Delete, Range, Add, Append):
         _check_operation(request, ())  # type: ignore[arg-type]
     elif kind is Compact and request.revision < 1:  # type: ignore[union-attr]
         raise Refused("revision must be at least 1", code="invalid_request")
@@ -283,8 +285,9 @@ def _is_plain(txn: Txn) -> bool:
     if len(parts) + len(txn.compare) > model.TXN_OPERATIONS_MAX:
         return False
     for part in parts:
-        if type(part) is Put:
-            key, value = part.key, part.value
+        if type(part) is Put or type(part) is Append:
+            key = part.key if type(part) is Put else _appended_key(part.prefix)  # type: ignore[union-attr]
+            value = part.value
             if type(value) is not bytes or len(value) > model.VALUE_BYTES_MAX:
                 return False
             if part.lease != 0 and not 0 < part.lease <= model.LEASE_ID_MAX:
@@ -315,10 +318,16 @@ def _is_plain(txn: Txn) -> bool:
     return True
 
 
-def _check_operation(operation: Put | Delete | Range | Add | Txn, path: tuple[int, ...]) -> None:
+def _appended_key(prefix: bytes) -> bytes:
+    """Return a key of the length that an `Append` to this prefix creates."""
+    _check_bytes("prefix", prefix)
+    return prefix + _ANY_SUFFIX
+
+
+def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     kind = type(operation)
-    if kind is Put:
-        _check_key(operation.key, path)  # type: ignore[union-attr]
+    if kind is Put or kind is Append:
+        _check_key(operation.key if kind is Put else _appended_key(operation.prefix), path)  # type: ignore[union-attr]
         _check_bytes("value", operation.value)  # type: ignore[union-attr]
         if operation.lease:  # type: ignore[union-attr]
             _check_lease(operation.lease, 0, path)  # type: ignore[union-attr]
@@ -333,7 +342,7 @@ def _check_operation(operation: Put | Delete | Range | Add | Txn, path: tuple[in
         _check_add(operation, path)  # type: ignore[arg-type]
     else:
         if not isinstance(operation, (Delete, Range)):
-            raise TypeError(f"an operation is a Put, Delete, Range, Add or Txn, not {kind.__name__}{_at(path)}")
+            raise TypeError(f"an operation is a Put, Delete, Range, Add, Append or Txn, not {kind.__name__}{_at(path)}")
         _check_range(operation.start, operation.end, path)
         if isinstance(operation, Range) and (operation.limit < 0 or operation.revision < 0):
             raise Refused("limit and revision must not be negative", code="invalid_range", operation=path)

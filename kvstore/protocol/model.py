@@ -14,6 +14,7 @@ A **revision** is the number of a change of the store. Every transaction that ch
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
 from typing import NamedTuple, Union
 
@@ -82,6 +83,35 @@ def prefix_end(prefix: bytes) -> bytes:
     """Return the smallest key above all keys that start with `prefix`, or `b""` (no bound) if there is none."""
     trimmed = prefix.rstrip(b"\xff")
     return trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else b""
+
+
+def key_after(key: bytes) -> bytes:
+    """Return the smallest key after `key`. `range(key_after(last), end)` goes on after `last`, and an `end` of
+    `key_after(last)` still includes `last`. For the largest possible key it returns `b""`, no bound."""
+    return key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
+
+
+def append_key(prefix: bytes, revision: int, number: int = 0) -> bytes:
+    """Return the key that an `Append` creates in this revision, after `number` other appends of its transaction.
+
+    kvstore.append_key(b"log/", 42)  # b"log/0000000000000000042-0000"
+    """
+    return b"%b%019d-%04d" % (prefix, revision, number)
+
+
+APPEND_SUFFIX_BYTES = len(append_key(b"", INT64_MAX, TXN_OPERATIONS_MAX))
+_APPEND_SUFFIX = re.compile(rb"([0-9]{19})-([0-9]{4})")
+
+
+def append_position(key: bytes) -> tuple[int, int]:
+    """Return the revision and the number at the end of a key that an `Append` has created. The prefix may be missing.
+
+    Raises `ValueError` if the key ends in another way.
+    """
+    found = _APPEND_SUFFIX.fullmatch(key[-APPEND_SUFFIX_BYTES:])
+    if found is None:
+        raise ValueError(f"the key of an append ends like {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}")
+    return int(found[1]), int(found[2])
 
 
 # --- records ---------------------------------------------------------------------------------------------------------
@@ -195,6 +225,20 @@ class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
     max: int | None = None
 
 
+class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
+    """Create a record with `value`, under `lease` (0: none). The store chooses its key: `prefix`, the revision of the
+    transaction, and the number of appends that the transaction has done before (`append_key`). So the keys of one
+    prefix sort in the order of their commits.
+
+    It never overwrites. If a record has that key, the whole transaction is refused with `record_exists`. If a later
+    operation of the transaction writes or deletes the key, it is refused with `duplicate_key`.
+    """
+
+    prefix: bytes
+    value: bytes
+    lease: int = 0
+
+
 class Target(IntEnum):
     """The part of a record that a `Compare` looks at. `COUNT` is the number of records in its range."""
 
@@ -253,7 +297,7 @@ class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
     failure: tuple[Operation, ...] = ()
 
 
-Operation = Union[Put, Delete, Range, Add, Txn]
+Operation = Union[Put, Delete, Range, Add, Append, Txn]
 
 
 # --- requests that are not operations --------------------------------------------------------------------------------
@@ -521,6 +565,13 @@ class AddResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     value: int
 
 
+class AppendResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
+    """`key` is that of the new record."""
+
+    revision: int
+    key: bytes
+
+
 class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=5):
     revision: int
     succeeded: bool
@@ -635,7 +686,7 @@ class ErrorResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     operation: tuple[int, ...] = ()
 
 
-OperationResult = Union[PutResult, DeleteResult, RangeResult, AddResult, TxnResult]
+OperationResult = Union[PutResult, DeleteResult, RangeResult, AddResult, AppendResult, TxnResult]
 Result = Union[
     OperationResult,
     SessionResult,

@@ -14,7 +14,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 6 | the oldest: records, transactions, sessions, leases, access keys, Redis commands |
 | 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
 | | certificates can be revoked; a lease is renewed only with the right to write its records |
-| 8 | the right to append only |
+| 8 | the right to append only; the operation `Append` |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -35,11 +35,17 @@ WITH_SHARES = 7
 WITH_WORK = 7
 WITH_REVOCATION = 7
 WITH_APPEND = 8
-_SINCE: dict[type, int] = {model.RevokeCertificates: WITH_REVOCATION, model.SetAppendAccess: WITH_APPEND}
+_SINCE: dict[type, int] = {
+    model.RevokeCertificates: WITH_REVOCATION,
+    model.SetAppendAccess: WITH_APPEND,
+    model.Append: WITH_APPEND,
+}
 
 
 def needed_by(mutation: model.Mutation) -> int:
     """Return the version that a cluster must have for this request."""
+    if isinstance(mutation, model.Txn):
+        return max(map(needed_by, (*mutation.success, *mutation.failure)), default=OLDEST)
     return _SINCE.get(type(mutation), OLDEST)
 
 

@@ -86,7 +86,7 @@ def _may_grow(operation: object) -> bool:
         return any(grows(args) for block in operation.blocks for args in block.commands)
     if isinstance(operation, model.Txn):
         return any(_may_grow(inner) for branch in (operation.success, operation.failure) for inner in branch)
-    return isinstance(operation, (model.Put, model.Add, model.GrantLease))
+    return isinstance(operation, (model.Put, model.Add, model.Append, model.GrantLease))
 
 
 def _only_adds(operation: object) -> bool:
@@ -103,7 +103,9 @@ def _only_adds(operation: object) -> bool:
             and compare.operand
         }
         return _branch_only_adds(operation.success, present) or _branch_only_adds(operation.failure, frozenset())
-    return isinstance(operation, model.Add) or (isinstance(operation, model.Put) and not operation.lease)
+    if isinstance(operation, (model.Put, model.Append)):
+        return not operation.lease
+    return isinstance(operation, model.Add)
 
 
 def _block_only_adds(block: model.Block) -> bool:

@@ -110,7 +110,7 @@ _ONLY_BY_COMMANDS = txn.refused(
 _FORBIDDEN = txn.refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
 _RETENTION = Retention()
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
-_OPERATIONS = frozenset({Put, Delete, Range, model.Add, Txn})
+_OPERATIONS = frozenset({Put, Delete, Range, model.Add, model.Append, Txn})
 
 
 class Machine:

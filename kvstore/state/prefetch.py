@@ -4,7 +4,8 @@ For the storage, many keys at once cost about half of what they cost one by one 
 be right. A missing key is read when it is needed, and a key too many was read for nothing. So this looks only at keys
 that are cheap to find: those in a request itself, in the compares of a transaction, and in its `success` branch. It
 leaves out ranges, which are scans of their own, and nested transactions and `failure` branches, which are rare. Of a
-Redis command, it takes the first argument for the only key.
+Redis command, it takes the first argument for the only key. The key of an `Append` is not known yet: it depends on how
+many of the requests before it change something.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@
 |---|---|
 | reads, counts, compares, hashes or watches records | to read all keys of its range |
 | puts a record | to write the key, or to append there |
+| is an `Append` | the same, for all keys with its prefix |
 | adds to a number, deletes, or returns the old record | to write and to read: the answer says what was there |
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
 | grants a lease | to write or append anywhere |
@@ -35,6 +36,7 @@ from kvstore.protocol.model import (
     INT64_MAX,
     AccessKey,
     Add,
+    Append,
     CloseSession,
     Delete,
     DescribeLease,
@@ -52,6 +54,7 @@ from kvstore.protocol.model import (
     RevokeLease,
     RunCommands,
     Txn,
+    append_key,
     prefix_end,
 )
 from kvstore.redis.database import REDIS_ROOT
@@ -168,6 +171,9 @@ class Rights:
         elif isinstance(request, Add):
             self.check_write(request.key, None)
             self.check_read(request.key, None)
+        elif isinstance(request, Append):
+            if not request.prefix.startswith(self.puts):
+                raise self._denied("write", request.prefix, prefix_end(request.prefix))
         elif isinstance(request, Delete):
             self.check_write(request.start, request.end)
             self.check_read(request.start, request.end)
@@ -234,6 +240,8 @@ def could_forge(request: object) -> bool:
         return any(map(could_forge, (*request.success, *request.failure)))
     if isinstance(request, RunCommands):
         return _is_redis_key(request.root)
+    if isinstance(request, Append):
+        return _is_redis_key(append_key(request.prefix, 0))  # its digits can be the number of a database
     return isinstance(request, (Put, Add)) and _is_redis_key(request.key)
 
 

@@ -7,6 +7,7 @@ Rules:
 - A transaction may write a key only once. This is checked before it runs, for every branch: it must not write a key
   twice, or write a key and delete a range around it. Deleted ranges may overlap. `success` and `failure` may write the
   same key, because only one of them runs.
+- The key of an Append is known only when it runs. It must be free then, and no later operation may write or delete it.
 - A transaction that changes something takes one revision. The `revision` in an operation's result is the store's after
   this operation.
 - A result has at most `RESULT_BYTES_MAX` of records, or a single record of any size. A Range of its own leaves out the
@@ -30,6 +31,8 @@ from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import (
     Add,
     AddResult,
+    Append,
+    AppendResult,
     Compare,
     Delete,
     DeleteResult,
@@ -46,6 +49,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
     TxnResult,
+    append_key,
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
 from kvstore.state.layout import FORMAT, HEADER_BYTES, pack_header, record_of, unpack_header
@@ -87,7 +91,7 @@ def execute(view: Overlay, request: Operation) -> bytes:
             return _transaction(view, request)  # type: ignore[arg-type]
         if kind is Range:
             return _encode(read_range(view, request, None))  # type: ignore[arg-type]
-        # A Delete or Add of its own is executed as a transaction with one operation.
+        # A Delete, Add or Append of its own is executed as a transaction with one operation.
         run = _Run(view)
         results: list[OperationResult] = []
         run.operations((request,), results)
@@ -192,6 +196,7 @@ class _Run:
     """One transaction while it runs. Its writes come into the view in `finish`."""
 
     __slots__ = (
+        "_appends",
         "_before",
         "_lease_moves",
         "_record_bytes",
@@ -206,6 +211,7 @@ class _Run:
         self._revision = view.revision + 1
         self._writes: Pending = {}
         self._before: Pending = {}
+        self._appends = 0
         self._records = 0
         self._record_bytes = 0
         # Without leases, no record is under one.
@@ -235,6 +241,8 @@ class _Run:
         for operation in operations:
             if type(operation) is Put:
                 key, lease = operation.key, operation.lease
+                if key in writes:
+                    raise _appended_before(key)
                 before = replaced[key] = get(key)
                 if before is None:
                     packed = pack_header(FORMAT, revision, revision, 1, lease) + operation.value
@@ -253,22 +261,45 @@ class _Run:
                     results.append(was_put)
             elif type(operation) is Add:
                 key = operation.key
+                if key in writes:
+                    raise _appended_before(key)
                 before = replaced[key] = get(key)
                 if before is not None and len(before) >= LARGE_BYTES:
                     count_replaced(self._view, key, before)
                 number = sum_after(operation, None if before is None else before[HEADER_BYTES:])
                 writes[key] = next_record(before, b"%d" % number, revision)
                 results.append(AddResult(revision, number))
+            elif type(operation) is Append:
+                results.append(self._append(operation))
             elif type(operation) is Delete:
                 results.append(self._delete(operation))
             elif type(operation) is Range:
                 found = read_range(self._view, operation, writes)
                 for record in found.records:
-                    self._count(record)
+                    self._count(record.key, record.value)
                 results.append(found)
             else:
                 assert isinstance(operation, Txn)
                 results.append(self.transaction(operation))
+
+    def _append(self, append: Append) -> AppendResult:
+        revision, lease = self._revision, append.lease
+        key = append_key(append.prefix, revision, self._appends)
+        if key in self._writes or self._view.get(key) is not None:
+            raise Refused(
+                f"an append cannot create {key!r}, because somebody has put that key: delete it, and write only "
+                "appends to this prefix",
+                code="record_exists",
+            )
+        packed = pack_header(FORMAT, revision, revision, 1, lease) + append.value
+        if lease:
+            if key.startswith(self._view.leases.rights.appends.prefixes):
+                self._view.leases.check_append(None, lease)
+            self._move_to_lease(lease, key, None, len(packed))
+        self._count(key, b"")
+        self._before[key], self._writes[key] = None, packed
+        self._appends += 1
+        return AppendResult(revision, key)
 
     def _delete(self, delete: Delete) -> DeleteResult:
         deleted = 0
@@ -276,7 +307,9 @@ class _Run:
         writes, view = self._writes, self._view
         if delete.end is None:
             before = view.get(delete.start)
-            # An earlier operation may have deleted the key, but not written it: that was checked before.
+            if writes.get(delete.start) is not None:
+                raise _appended_before(delete.start)
+            # An earlier operation may have deleted the key.
             pairs = [] if before is None or delete.start in writes else [(delete.start, before)]
             if before is not None and len(before) >= LARGE_BYTES:
                 count_replaced(view, delete.start, before)
@@ -284,6 +317,8 @@ class _Run:
             view.budget.begin()
             pairs = list(view.budget.replacing(view.scan(delete.start, delete.end, False, writes)))
         for key, before in paced(pairs, 1):
+            if key in writes:
+                raise _appended_before(key)
             if self._lease_moves is not None:
                 self._move_to_lease(0, key, before, 0)
             self._before[key] = before
@@ -308,17 +343,22 @@ class _Run:
 
     def _returned(self, key: bytes, packed: bytes) -> Record:
         record = record_of(key, packed)
-        self._count(record)
+        self._count(key, record.value)
         return record
 
-    def _count(self, record: Record) -> None:
+    def _count(self, key: bytes, value: bytes) -> None:
         self._records += 1
-        self._record_bytes += len(record.key) + len(record.value) + _RECORD_OVERHEAD_BYTES
+        self._record_bytes += len(key) + len(value) + _RECORD_OVERHEAD_BYTES
         if self._record_bytes > model.RESULT_BYTES_MAX and self._records > 1:
             raise _result_too_large()
 
     def finish(self) -> None:
         self._view.write(self._writes, self._before)
+
+
+def _appended_before(key: bytes) -> Refused:
+    """Return the refusal of a second write to a key. The first was an Append: `check_written_once` finds all others."""
+    return Refused(f"{key!r} is appended, and then written or deleted in one transaction", code="duplicate_key")
 
 
 def _result_too_large() -> Refused:
@@ -336,7 +376,7 @@ def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
         kind = type(operation)
         if kind is Put or kind is Add:
             keys.append(operation.key)  # type: ignore[union-attr]
-        elif kind is not Range:
+        elif kind is not Range and kind is not Append:
             _written(txn, count)
             return
     for operation in txn.failure:

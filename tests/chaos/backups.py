@@ -18,10 +18,9 @@ from typing import Any
 
 import kvstore
 from kvstore import Client
-from kvstore.client.transaction import key_after
 from kvstore.protocol.backup import PagedHash, read_backup
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.protocol.model import RESTORED_AHEAD
+from kvstore.protocol.model import RESTORED_AHEAD, key_after
 from tests.checkers.verdict import Inconsistent
 from tests.cluster.harness import run_command
 

@@ -215,11 +215,16 @@ def _add(choose: _Choices) -> Callable[[], model.Add]:
     return lambda: model.Add(choose.filled(key), 1)
 
 
+def _append(choose: _Choices) -> Callable[[], model.Append]:
+    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE)
+    return lambda: model.Append(choose.filled(key)[: model.KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
+
+
 def _txn(choose: _Choices) -> Txn:
     count, depth = choose.of(1, 16, 300, 500, 1000, 300_000), choose.of(0, 0, 7)
     if count > 1000:  # refused, but it must be decoded first
         return Txn(success=(choose.of(Txn(), Range(b"a")),) * int(count * choose.scale))
-    parts = [choose.of(_range, _put, _delete, _add)(choose) for _ in range(2)]
+    parts = [choose.of(_range, _put, _delete, _add, _append)(choose) for _ in range(2)]
     start, end = _span(choose)
     compare = Compare(start, choose.of(Target.NUMBER, Target.COUNT, Target.VERSION), Relation.NOT_EQUAL, -1, end)
     txn = Txn((compare,) * choose.of(0, 0, 16), tuple(parts[at * 2 // count]() for at in range(count)))
@@ -240,6 +245,7 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
     "Delete": lambda choose: _delete(choose)(),
     "Range": lambda choose: _range(choose)(),
     "Add": lambda choose: _add(choose)(),
+    "Append": lambda choose: _append(choose)(),
     "Txn": _txn,
     "RunCommands": lambda choose: RunCommands(
         ROOT,

@@ -16,10 +16,9 @@ from typing import Any, cast
 
 from kvstore import Client, Delete, OutcomeUnknown, Put, Record, Refused, TxnResult, Unavailable
 from kvstore.client.backup import back_up
-from kvstore.client.transaction import key_after
 from kvstore.protocol.backup import PagedHash
 from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import ExportPage, Operation
+from kvstore.protocol.model import ExportPage, Operation, key_after
 from tests.checkers.backups import (
     Backup,
     Change,

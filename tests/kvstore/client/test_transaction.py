@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client.transaction import Transaction, key_after
+from kvstore.client.transaction import Transaction
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
@@ -27,6 +27,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
     TxnResult,
+    key_after,
 )
 from tests.fakes.server import FakeStore
 from tests.kvstore.suites.client_suite import refused

@@ -18,7 +18,6 @@ import pytest
 import kvstore
 from kvstore import Put, Refused, StartupError, Unavailable
 from kvstore.client.backup import back_up
-from kvstore.client.transaction import key_after
 from kvstore.protocol import versions
 from kvstore.protocol.backup import (
     BackupWriter,
@@ -31,7 +30,7 @@ from kvstore.protocol.backup import (
     read_backup,
 )
 from kvstore.protocol.limits import EMBEDDED_NODE
-from kvstore.protocol.model import RESTORED_AHEAD, Member, Record
+from kvstore.protocol.model import RESTORED_AHEAD, Member, Record, key_after
 from kvstore.protocol.packing import pack
 from kvstore.server import offline
 from kvstore.server.identity import UNFINISHED, DataDirectory

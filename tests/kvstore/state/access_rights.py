@@ -17,6 +17,7 @@ from kvstore.protocol import model
 from kvstore.protocol.model import (
     AccessKey,
     Add,
+    Append,
     Compact,
     Compare,
     Delete,
@@ -66,6 +67,8 @@ def may(key: AccessKey, request: Any) -> bool:
         return all_of(key.write + key.append, request.key, None) and (
             not request.prev or all_of(key.read, request.key, None)
         )
+    if isinstance(request, Append):
+        return all_of(key.write + key.append, request.prefix, None)
     if isinstance(request, (Add, Delete)):
         start, end = (request.key, None) if isinstance(request, Add) else (request.start, request.end)
         return all_of(key.write, start, end) and all_of(key.read, start, end) and not appends_in(start, end)
@@ -103,7 +106,7 @@ class Requests:
         if kind < 2:
             return Put(self.key(1), b"1", prev=chance.random() < 0.3)
         if kind == 2:
-            return Add(self.key(1), 1)
+            return chance.choice([Add(self.key(1), 1), Append(self.key(), b"1")])
         if kind == 3:
             return Delete(*self.range())
         if kind < 6:

@@ -15,6 +15,8 @@ from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     Add,
     AddResult,
+    Append,
+    AppendResult,
     CloseSession,
     Compact,
     CompactResult,
@@ -106,6 +108,7 @@ class Model:
 
     def __init__(self) -> None:
         self.states: list[State] = [{}]  # revision -> content
+        self._appended: list[bytes] = []  # by the request that runs
         self.compacted = 0
         self.log_time_ms = 0
         self.members = b""
@@ -221,6 +224,7 @@ class Model:
 
     def operate(self, request: Any, write: bool = True) -> Any:
         before, state = self.now, dict(self.now)
+        self._appended = []
         try:
             if isinstance(request, Txn):
                 writes_of(request)
@@ -236,6 +240,17 @@ class Model:
 
     def _operation(self, before: State, state: State, request: Any) -> Any:
         next_revision = self.revision + 1
+        if isinstance(request, Append):
+            key = request.prefix + f"{next_revision:019}-{len(self._appended):04}".encode()
+            if key in before or key in state:
+                raise Refused("", code="record_exists")
+            self._operation(before, state, Put(key, request.value, request.lease))
+            self._appended.append(key)
+            return AppendResult(next_revision, key)
+        if isinstance(request, (Put, Add)) and request.key in self._appended:
+            raise Refused("", code="duplicate_key")
+        if isinstance(request, Delete) and any(in_range(key, request.start, request.end) for key in self._appended):
+            raise Refused("", code="duplicate_key")
         if isinstance(request, Put):
             old = state.get(request.key)
             if request.lease:

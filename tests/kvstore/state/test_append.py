@@ -13,6 +13,7 @@ from kvstore.protocol import limits, versions
 from kvstore.protocol.model import (
     AccessKey,
     Add,
+    Append,
     Block,
     Compact,
     Delete,
@@ -59,6 +60,7 @@ def test_no_request_changes_an_entry(node: Setup) -> None:
     operations = [
         *[(Put(ENTRY, b"2", lease), "record_exists") for lease in (0, LONG, SHORT)],
         (Put(NEW, b"", SHORT), "access_denied"),
+        (Append(LOG, b"", SHORT), "access_denied"),
         (Add(ENTRY, 1), "access_denied"),
         (Delete(ENTRY), "access_denied"),
         (Delete(b"order/", b"order0"), "access_denied"),
@@ -75,6 +77,12 @@ def test_no_request_changes_an_entry(node: Setup) -> None:
     assert (entries(node), node.machine.revision) == (before, revision)
     for beside in (Delete(b"", LOG), Delete(b"order/audit0", b""), Put(b"order/audit", b"", SHORT), Put(NEW, b"")):
         assert code_of(node.sent(beside, node.shop)) == ""
+
+
+def test_an_append_is_judged_by_the_key_that_it_creates(node: Setup) -> None:
+    assert code_of(node.sent(Append(LOG, b"", LONG), node.shop)) == ""
+    node.sent(SetAppendAccess("shop", False, append=(b"order/0",)), node.ops)
+    assert code_of(node.sent(Append(b"order/", b"", SHORT), node.shop)) == "access_denied"
 
 
 def test_a_new_entry_is_safe_within_its_own_log_entry(node: Setup) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import transaction
-from kvstore.client.transaction import Transaction, key_after
+from kvstore.client.transaction import Transaction
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
@@ -21,6 +21,7 @@ from kvstore.protocol.model import (
     RangeResult,
     Record,
     Txn,
+    key_after,
 )
 from tests.kvstore.state.node import StateNode
 

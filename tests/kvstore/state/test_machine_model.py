@@ -27,6 +27,7 @@ from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
     Add,
+    Append,
     CloseSession,
     Compact,
     Compare,
@@ -66,6 +67,7 @@ LEASES = [1, 2, 3]
 leases = st.sampled_from(LEASES)
 puts = st.builds(Put, keys, values, st.sampled_from([0, 0, 0, *LEASES]), st.booleans())
 adds = st.builds(Add, keys, numbers, bounds, bounds)
+appends = st.builds(Append, keys, values, st.sampled_from([0, 0, *LEASES]))
 deletes = st.builds(Delete, keys, ends, st.booleans())
 ranges = st.builds(
     Range,
@@ -96,7 +98,7 @@ def transactions(operations: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     return st.builds(Txn, st.lists(compares, max_size=2).map(tuple), branch, branch)
 
 
-single = puts | adds | deletes | ranges | points
+single = puts | adds | appends | deletes | ranges | points
 operations = single | transactions(single | transactions(single))
 lease_requests = (
     st.builds(GrantLease, st.sampled_from([1_000, 30_000, 100_000]), st.sampled_from([0, *LEASES]))
@@ -193,7 +195,7 @@ class Replica(RuleBasedStateMachine):
 
     @rule(
         step_ms=steps_ms,
-        requests=st.lists(lease_requests | puts | deletes | adds | leasing, min_size=1, max_size=8),
+        requests=st.lists(lease_requests | puts | deletes | adds | appends | leasing, min_size=1, max_size=8),
     )
     def change_leases(self, step_ms: int, requests: list[Any]) -> None:
         self.enter(step_ms, requests)

@@ -8,13 +8,15 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.protocol.model import Add, Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
+from kvstore.protocol.model import Add, Append, Compare, Delete, Put, Range, Relation, SortBy, Target, Txn, append_key
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import Model, bare, decoded, entry
 
 KEYS = [b"a", b"b", b"c", b"d"]
-keys = st.sampled_from(KEYS)
+# Some keys are those that an append will want.
+keys = st.sampled_from(KEYS * 3 + [append_key(b"b", revision) for revision in range(1, 8)])
+appends = st.builds(Append, st.sampled_from([b"b", b"b", b"c"]), st.just(b"1"))
 ends = st.none() | keys | st.just(b"")
 puts = st.builds(Put, keys, st.sampled_from([b"1", b"2", b"x"]), st.just(0), st.booleans())
 adds = st.builds(Add, keys, st.sampled_from([-1, 1, 2]), st.sampled_from([None, 0]), st.sampled_from([None, 2]))
@@ -40,7 +42,7 @@ compares = st.builds(
     st.integers(0, 3),
     ends,
 )
-single = puts | adds | deletes | ranges
+single = puts | adds | appends | deletes | ranges
 
 
 def transactions(operations: st.SearchStrategy[Any], compares_max: int) -> st.SearchStrategy[Any]:
