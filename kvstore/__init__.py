@@ -23,6 +23,7 @@ from kvstore.client.transaction import Transaction
 from kvstore.client.url import parse_cluster
 from kvstore.client.watch import Watch
 from kvstore.embedded import open_embedded, open_embedded_sync
+from kvstore.protocol import defaults
 from kvstore.protocol.errors import (
     InternalError,
     KvError,
@@ -137,7 +138,7 @@ __all__ = [
 def connect(
     endpoints: str | None = None,
     *,
-    timeout_s: float = 5.0,
+    timeout_s: float = defaults.TIMEOUT_S,
     cluster_id: str = "",
     cluster_file: str = "",
     ca: str = "",
@@ -189,7 +190,7 @@ def connect(
 def connect_sync(
     endpoints: str | None = None,
     *,
-    timeout_s: float = 5.0,
+    timeout_s: float = defaults.TIMEOUT_S,
     cluster_id: str = "",
     cluster_file: str = "",
     ca: str = "",

@@ -22,9 +22,10 @@ from kvstore.client.connection import ConnectionEvents
 from kvstore.client.loop_state import LoopState, at_end_of_loop
 from kvstore.client.receivers import Receiver, Receivers
 from kvstore.client.sync import DualClient, SyncClient
+from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
 from kvstore.protocol.errors import StartupError, Unavailable
-from kvstore.protocol.limits import EMBEDDED_NODE, QUOTA_BYTES
+from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
 from kvstore.system.installed import not_installed
 from kvstore.system.paths import absolute_path
@@ -363,7 +364,7 @@ class LibraryLog:
 
 
 def open_embedded(
-    path: str | os.PathLike[str], *, timeout_s: float = 5.0, quota_bytes: int = QUOTA_BYTES
+    path: str | os.PathLike[str], *, timeout_s: float = defaults.TIMEOUT_S, quota_bytes: int = defaults.QUOTA_BYTES
 ) -> EmbeddedClient:
     """Return a client of a store inside this process, which keeps its data in the directory `path`.
 
@@ -386,7 +387,7 @@ def open_embedded(
 
 
 def open_embedded_sync(
-    path: str | os.PathLike[str], *, timeout_s: float = 5.0, quota_bytes: int = QUOTA_BYTES
+    path: str | os.PathLike[str], *, timeout_s: float = defaults.TIMEOUT_S, quota_bytes: int = defaults.QUOTA_BYTES
 ) -> SyncClient:
     """Return a blocking client of a store inside this process. All threads of the process can share it.
 

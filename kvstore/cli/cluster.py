@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from kvstore.cli.options import Connection, NodeName, connection_options, output_option
-from kvstore.cli.text import as_json, print_json, print_result, print_table, progress, say
+from kvstore.cli.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
 from kvstore.client.client import Client
 from kvstore.client.members import member_status, newest_status
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
@@ -21,7 +21,6 @@ _POLL_S = 0.05
 STATUS_COLUMNS = ("node", "address", "role", "leader", "term", "commit", "applied", "revision", "tls", "note")
 # Any key will do: what counts is that a majority answers.
 _PROBED_KEY = b"health"
-UNAVAILABLE = 3
 
 Answers = list[tuple[Member, NodeStatus | KvError]]
 

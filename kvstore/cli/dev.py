@@ -28,22 +28,21 @@ from urllib.parse import quote
 from msgspec import Struct
 
 import kvstore
-from kvstore.cli.text import OutputLost, check_output, say
+from kvstore.cli.text import STARTUP, OutputLost, check_output, say
 from kvstore.client.url import VARIABLES
+from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.server.identity import meta_of
 from kvstore.system.env import SystemFiles
 from kvstore.system.private import check_private, private
 
 HOST = "127.0.0.1"
-CLIENT_PORT_ABOVE = 10
+CLIENT_PORT_ABOVE = defaults.CLIENT_PORT - defaults.PEER_PORT
 HTTP_PORT_ABOVE = 30
 # A node stops within 6 s (hand over 2 s, drain 2 s, close 2 s). After `STOP_S` it is killed.
 STOP_S = 8.0
 # Longer lines are printed in parts.
 _LINE_BYTES_MAX = 64 * 1024
-# The exit code of a node that refused to start. Another start would fail in the same way.
-_STARTUP_EXIT = 5
 _LEADER_POLL_S = 0.1
 
 
@@ -52,7 +51,7 @@ class DevOptions(Struct, frozen=True, kw_only=True):
     data_dir: str
     base_port: int
     restart_after_s: float | None
-    log_level: str = "info"
+    log_level: str
     admin_key: str = ""
     """The file with the first access key, or empty."""
 
@@ -166,13 +165,13 @@ class Supervisor:
             self._say(f"{node.name} ended: {_describe(code)}")
             if code == 0:
                 return  # it was told to stop, or it has left the cluster
-            if code == _STARTUP_EXIT and node.starts == 1:
+            if code == STARTUP and node.starts == 1:
                 # Another start would also fail (a port is in use, or the data belongs to another cluster), so give up.
-                self._exit_code = _STARTUP_EXIT
+                self._exit_code = STARTUP
                 self._refused = self._refused or node
                 self._stopping.set()
                 return
-            if self._options.restart_after_s is None or code == _STARTUP_EXIT:
+            if self._options.restart_after_s is None or code == STARTUP:
                 self._exit_code = 1
                 return
             self._say(f"{node.name} starts again in {self._options.restart_after_s:g} s")

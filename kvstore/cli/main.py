@@ -28,12 +28,20 @@ from typing import NoReturn
 import click
 
 from kvstore.cli.options import refuse_broken_text
-from kvstore.cli.text import OutputLost, check_output, say
+from kvstore.cli.text import (
+    INTERNAL,
+    INTERRUPTED,
+    OUTCOME_UNKNOWN,
+    REFUSED,
+    STARTUP,
+    UNAVAILABLE,
+    OutputLost,
+    check_output,
+    say,
+)
 from kvstore.client.url import VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
 from kvstore.system.installed import not_installed, version
-
-REFUSED, UNAVAILABLE, OUTCOME_UNKNOWN, STARTUP, INTERNAL, INTERRUPTED = 1, 3, 4, 5, 70, 130
 
 EPILOG = """`kvstore COMMAND --help` shows examples of a command.
 

@@ -12,6 +12,7 @@ import msgspec
 from kvstore.cli.logs import FORMATS, LEVELS, server_log
 from kvstore.cli.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
 from kvstore.cli.text import say
+from kvstore.protocol import defaults
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import check_mutation
@@ -122,7 +123,7 @@ def node_options(command: F) -> F:
             "--quota",
             "quota_bytes",
             type=Size(),
-            default="16GiB",
+            default=f"{defaults.QUOTA_BYTES // 1024**3}GiB",
             show_default=True,
             metavar="SIZE",
             help="The largest size of the store, including its history. If the store is larger, it takes no new "
@@ -131,7 +132,7 @@ def node_options(command: F) -> F:
         click.option(
             "--history-age",
             type=Number(0, 10 * 365 * 86400),
-            default=3600,
+            default=defaults.HISTORY_AGE_S,
             show_default=True,
             metavar="SECONDS",
             help="How long old revisions can be read and watched, unless --history-size is reached first.",
@@ -139,7 +140,7 @@ def node_options(command: F) -> F:
         click.option(
             "--history-size",
             type=Size(),
-            default="1GiB",
+            default=f"{defaults.HISTORY_BYTES // 1024**3}GiB",
             show_default=True,
             metavar="SIZE",
             help="The largest size of the history.",
@@ -255,7 +256,7 @@ def _first_key(path: str) -> SetAccess:
 @click.option(
     "--heartbeat-ms",
     type=Integer(10, 10_000),
-    default=100,
+    default=defaults.HEARTBEAT_MS,
     show_default=True,
     help="The leader sends a heartbeat this often.",
 )
@@ -263,7 +264,7 @@ def _first_key(path: str) -> SetAccess:
     "--election-ms",
     "election_min_ms",
     type=Integer(50, 60_000),
-    default=500,
+    default=defaults.ELECTION_MIN_MS,
     show_default=True,
     help="Without a leader, this node starts an election after this time, or up to twice as long.",
 )
@@ -364,7 +365,7 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
 @click.option(
     "--base-port",
     type=Integer(1024, 65000),
-    default=7411,
+    default=defaults.PEER_PORT,
     show_default=True,
     help="The first node listens here for other nodes, and 10 ports higher for clients. Each further node adds 1.",
 )

@@ -13,8 +13,10 @@ from typing import Any, ClassVar, TypeVar
 import click
 
 import kvstore
+from kvstore.client.arguments import TIMEOUT_MAX_S
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES
+from kvstore.protocol import defaults
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.system.paths import absolute_path
@@ -204,7 +206,7 @@ class Connection:
 endpoints_option = click.option(
     "--endpoints",
     envvar=VARIABLES,
-    default="127.0.0.1:7421",
+    default=f"127.0.0.1:{defaults.CLIENT_PORT}",
     show_default=True,
     show_envvar=True,
     metavar="HOST:PORT,…",
@@ -218,8 +220,8 @@ def connection_options(command: F) -> F:
     @endpoints_option
     @click.option(
         "--timeout",
-        type=Number(0.001, 3600),
-        default=5,
+        type=Number(0.001, int(TIMEOUT_MAX_S)),
+        default=f"{defaults.TIMEOUT_S:g}",
         show_default=True,
         metavar="SECONDS",
         help="Give up after this many seconds.",

@@ -18,6 +18,7 @@ from kvstore.cli.redis_import import import_
 from kvstore.cli.text import say
 from kvstore.client.url import parse_cluster
 from kvstore.gateway.gateway import Gateway, connect_to
+from kvstore.protocol import defaults
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.system.descriptors import current_limit, raise_limit, shares_of
@@ -25,7 +26,11 @@ from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 
 @click.group(invoke_without_command=True)
 @click.option(
-    "--listen", default="127.0.0.1:6379", show_default=True, metavar="HOST:PORT", help="Where Redis clients connect."
+    "--listen",
+    default=defaults.REDIS_ADDRESS,
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where Redis clients connect.",
 )
 @endpoints_option
 @click.option(

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from kvstore.cli.options import BYTES, output_option
 from kvstore.cli.text import as_json, for_people, print_json, print_table, progress, say
+from kvstore.protocol import defaults
 from kvstore.protocol.model import DATABASES
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class Failure(Struct, frozen=True):
     "--to",
     "target",
     envvar=_TARGET,
-    default="127.0.0.1:6379",
+    default=defaults.REDIS_ADDRESS,
     show_default=True,
     show_envvar=True,
     metavar="HOST:PORT",

@@ -31,6 +31,8 @@ _STEERING = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 _JOINERS = "\u200c\u200d"
 _NOT_ASCII_TEXT = re.compile(r"[^ -~]")
 _ERASE_LINE = "\r\x1b[K"
+# The exit codes.
+REFUSED, UNAVAILABLE, OUTCOME_UNKNOWN, STARTUP, INTERNAL, INTERRUPTED = 1, 3, 4, 5, 70, 130
 
 
 class Report(Protocol):

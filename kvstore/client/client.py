@@ -36,7 +36,7 @@ from kvstore.client.tls import ClientTls
 from kvstore.client.transaction import Transaction
 from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
-from kvstore.protocol import codec, limits, model
+from kvstore.protocol import codec, defaults, limits, model
 from kvstore.protocol.errors import InternalError, Refused, Unavailable
 from kvstore.protocol.model import (
     ANYBODY,
@@ -136,7 +136,7 @@ class Client:
         self,
         endpoints: Sequence[str],
         *,
-        timeout_s: float = 5.0,
+        timeout_s: float = defaults.TIMEOUT_S,
         cluster_id: str = "",
         cluster_file: str = "",
         credentials: Credentials | None = None,

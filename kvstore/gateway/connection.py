@@ -53,6 +53,7 @@ from kvstore.redis.reply import encode, error
 from kvstore.redis.run import find_public
 from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import current_limit, shares_of
+from kvstore.system.rate_limited_log import LOG_EVERY_S
 
 _log = logging.getLogger("kvstore")
 # Programs send pipelines of some thousand commands, and read the replies only afterwards.
@@ -77,8 +78,6 @@ _CLOSES_AT_ONCE_S = 0.1
 _LOCAL_ARGUMENTS_MAX = 10_000
 # The store takes far fewer. The gateway handles all commands of a transaction in one turn of its loop.
 _TRANSACTION_COMMANDS_MAX = 100_000
-# A warning that clients can cause is written at most once in this time.
-_QUIET_S = 10.0
 
 
 Handle = Callable[["Connection", Command], "bytes | None"]
@@ -668,7 +667,7 @@ class Connections:
     def evicted(self, connection: Connection) -> None:
         """Note that a connection is closed because it holds too much memory."""
         if self.backend.now() >= self._quiet_until:
-            self._quiet_until = self.backend.now() + _QUIET_S
+            self._quiet_until = self.backend.now() + LOG_EVERY_S
             who = f"the access key {connection.user!r}" if connection.is_admitted else "its address"
             _log.warning("closed the connection of %s: %s has used its share of the memory", connection.peer, who)
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, NoReturn
 
+from cachetools import FIFOCache
 from lupa import lua51
 from msgspec import Struct
 
@@ -181,7 +182,7 @@ class Scripts:
             attribute_handlers=(_refuse, _refuse),  # scripts get no objects of Python. This is a second lock
         )
         self._used: Callable[[], int] = lua.get_memory_used
-        self._compiled: dict[tuple[bytes, bool], _Script] = {}
+        self._compiled: FIFOCache[tuple[bytes, bool], _Script] = FIFOCache(_COMPILED_MAX)
         self._is_over = False
 
         def load(name: str, *needs: Any) -> Any:
@@ -248,8 +249,6 @@ class Scripts:
         if self._used() > self._half:
             self._make_room()
             raise CommandError(f"ERR Error compiling {kind}: not enough memory")
-        if len(self._compiled) >= _COMPILED_MAX:
-            del self._compiled[next(iter(self._compiled))]
         found = self._compiled[script, is_library] = _Script(function, name, has_flags, writes)
         return found
 

@@ -9,9 +9,10 @@ FLUSH) may also write them, and the script would run with the rights of others.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Sequence
 from hashlib import sha1
+
+from cachetools import LRUCache
 
 from kvstore.client.client import Client
 from kvstore.gateway.requests import Command
@@ -33,8 +34,8 @@ class Texts:
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client
         self._prefix = root + b"*scripts/"
-        self._known: OrderedDict[bytes, bytes] = OrderedDict()
-        self._size_bytes = 0
+        least_bytes = _REMEMBERED_BYTES_MAX // _REMEMBERED_MAX  # so the size also bounds the number
+        self._known: LRUCache[bytes, bytes] = LRUCache(_REMEMBERED_BYTES_MAX, lambda text: max(len(text), least_bytes))
 
     @property
     def count(self) -> int:
@@ -43,12 +44,7 @@ class Texts:
     def remember(self, text: bytes) -> bytes:
         """Return the SHA-1 of a script, which can be found by it from now on."""
         sha = _sha_of(text)
-        if sha not in self._known:
-            self._known[sha] = text
-            self._size_bytes += len(text)
-        self._known.move_to_end(sha)
-        while len(self._known) > _REMEMBERED_MAX or self._size_bytes > _REMEMBERED_BYTES_MAX:
-            self._size_bytes -= len(self._known.popitem(last=False)[1])
+        self._known[sha] = text
         return sha
 
     def known(self, sha: bytes) -> bytes | None:
@@ -76,7 +72,6 @@ class Texts:
         """Delete all scripts, with the access key of the caller. Raises `KvError`."""
         await caller.delete_prefix(self._prefix)
         self._known.clear()
-        self._size_bytes = 0
 
 
 def _sha_of(text: bytes) -> bytes:

@@ -40,9 +40,6 @@ _VALUE = Target.VALUE
 _ANY_SUFFIX = model.append_key(b"", 0)
 # The name of the only node of a store that runs inside a program.
 EMBEDDED_NODE = "embedded"
-# The default quota, for records and history together. A larger store works. But then starts, backups and joins take
-# minutes, so the operator should choose that.
-QUOTA_BYTES = 16 * 1024**3
 
 
 def check_mutation(request: model.Mutation, size_bytes: int) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft.engine import Engine
@@ -29,9 +30,9 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     peer_address: str = ""
     client_address: str = ""
     members: tuple[Member, ...]
-    heartbeat_ms: int = 100
-    election_min_ms: int = 500
-    election_max_ms: int = 1000
+    heartbeat_ms: int = defaults.HEARTBEAT_MS
+    election_min_ms: int = defaults.ELECTION_MIN_MS
+    election_max_ms: int = defaults.ELECTION_MAX_MS
     version: int = 1
 
 

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 from msgspec import Struct
 
-from kvstore.protocol import codec, limits, model, versions
+from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.birth import Birth, born_id
@@ -105,10 +105,10 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     client_advertise: str = ""
     certificates: CertificateFiles | None = None
     insecure: bool = False
-    heartbeat_ms: int = 100
-    election_min_ms: int = 500
-    election_max_ms: int = 1000
-    quota_bytes: int = limits.QUOTA_BYTES
+    heartbeat_ms: int = defaults.HEARTBEAT_MS
+    election_min_ms: int = defaults.ELECTION_MIN_MS
+    election_max_ms: int = defaults.ELECTION_MAX_MS
+    quota_bytes: int = defaults.QUOTA_BYTES
     client_rate: int = 0
     retention: Retention = Retention()
     version: str = ""

@@ -14,6 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
 
+from cachetools import FIFOCache
 from msgspec import Struct
 
 from kvstore.protocol import codec, model
@@ -115,7 +116,10 @@ class Feed:
         self._records = records
         self._fresh: deque[_Batch] = deque()
         self._fresh_bytes = 0
-        self._half_read: dict[int, _LargeBatch] = {}  # by first revision
+        # By first revision. A batch that is larger than the whole cache stays there alone.
+        self._half_read: FIFOCache[int, _LargeBatch] = FIFOCache(
+            _HALF_READ_BYTES, lambda batch: min(batch.size_bytes, _HALF_READ_BYTES)
+        )
 
     def committed(self, overlay: Overlay, replaced_bytes: int) -> None:
         """Take the changes of an entry that was applied. `replaced_bytes` is about the size of what it replaced."""
@@ -167,8 +171,6 @@ class Feed:
         half_read, name = self._half_read, batch.first_revision
         if name not in half_read:
             half_read[name] = batch
-            while len(half_read) > 1 and sum(held.size_bytes for held in half_read.values()) > _HALF_READ_BYTES:
-                del half_read[next(iter(half_read))]
         yield from _stored_changes(batch.events, batch.revisions, batch.earlier, place)
         half_read.pop(name, None)
 

@@ -20,9 +20,10 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
+from cachetools import FIFOCache
 from msgspec import Struct
 
-from kvstore.protocol import versions
+from kvstore.protocol import defaults, versions
 from kvstore.state import layout
 from kvstore.state.access import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
@@ -73,13 +74,13 @@ _BATCHES_CACHED = 4
 class Retention(Struct, frozen=True):
     """How much history automatic compaction keeps.
 
-    It keeps the last `age_ms` of log time, but at most `batches` log entries and `size_bytes`. After an hour, a watch
-    that lost its node has surely come back. The other two bound the cost of a busy hour. The leader's values count.
+    It keeps the last `age_ms` of log time, but at most `batches` log entries and `size_bytes`. The last two
+    bound the cost of a busy hour. The leader's values count.
     """
 
-    age_ms: int = 60 * 60 * 1000
+    age_ms: int = defaults.HISTORY_AGE_S * 1000
     batches: int = 1_000_000
-    size_bytes: int = 1024 * 1024 * 1024
+    size_bytes: int = defaults.HISTORY_BYTES
 
 
 # An epoch is a sixteenth of each of these limits. So a replica keeps at most a sixteenth too much, and a read at an old
@@ -153,7 +154,7 @@ class Records:
         self._cold: dict[bytes, bytes] = {}
         self._hot_bytes = 0
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
-        self._batches: dict[bytes, _IndexedBatch] = {}
+        self._batches: FIFOCache[bytes, _IndexedBatch] = FIFOCache(_BATCHES_CACHED)
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
             self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
@@ -378,8 +379,6 @@ class Records:
         for batch_key, encoded in self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True):
             batch = self._batches.get(batch_key)
             if batch is None:
-                if len(self._batches) >= _BATCHES_CACHED:
-                    self._batches.clear()
                 record = layout.decode_batch_record(encoded)
                 check_format(record.format)
                 batch = self._batches[batch_key] = record.events, {}

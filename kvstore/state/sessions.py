@@ -28,6 +28,7 @@ from typing import Any
 
 from kvstore.protocol.codec import BatchItem
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import ANSWERS_MAX
 from kvstore.shares import ADMINS, Usage
 from kvstore.state import layout
 from kvstore.state.deadlines import Deadlines
@@ -46,7 +47,6 @@ from kvstore.state.txn import refused
 
 TTL_MS = 60_000
 SESSIONS_MAX = 100_000
-ANSWERS_MAX = 1024
 # Checked before a request is executed. So its answer, of at most about 1 MiB, may go beyond this.
 ANSWERS_BYTES_MAX = 4 * 1024 * 1024
 # The answers of all sessions, each with the memory that Python needs for it. A busy client has about 1 MiB. Admin keys

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import socket
 import threading
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Any
 
 from kvstore.system.sockets import keep_alive
@@ -59,7 +61,7 @@ class Dialler:
         self._look_up = look_up
         # The look-ups that are under way, and those that ended less than `FRESH_S` ago.
         self._look_ups: dict[tuple[str, int], asyncio.Future[Sequence[AddressInfo] | OSError]] = {}
-        self._next_address: dict[tuple[str, int], int] = {}
+        self._connections_to = lru_cache(_NAMES_MAX)(lambda _host, _port: itertools.count())
 
     async def connect(self, factory: Callable[[], asyncio.Protocol], host: str, port: int, timeout_s: float) -> None:
         """Open a connection for the protocol that `factory` makes.
@@ -69,10 +71,7 @@ class Dialler:
         """
         addresses = await self.addresses(host, port)
         if len(addresses) > 1:
-            at = self._next_address.get((host, port), 0) % len(addresses)
-            if len(self._next_address) >= _NAMES_MAX:
-                self._next_address.clear()
-            self._next_address[host, port] = at + 1
+            at = next(self._connections_to(host, port)) % len(addresses)
             addresses = [*addresses[at:], *addresses[:at]]
         try:
             async with asyncio.timeout(timeout_s + NEXT_ADDRESS_S * (len(addresses) - 1)):

@@ -135,11 +135,14 @@ def test_a_batch_that_is_read_in_parts_is_decoded_once(machine: Machine, monkeyp
     assert decodings == 1
 
 
-def test_the_number_of_half_read_batches_is_bounded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_half_read_batches_is_bounded(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed, "_HALF_READ_BYTES", 12_000)
+    machine: Machine = request.getfixturevalue("machine")
     keys = [b"%04d" % number for number in range(300)]
     for _ in range(10):
         apply(machine, Txn((), tuple(Put(key, b"") for key in keys)))
-    monkeypatch.setattr(feed, "_HALF_READ_BYTES", 12_000)
     for revision in range(1, 11):
         assert next(machine.read_changes(place_of(revision, 5))).key == keys[5]
     half_read = machine._feed._half_read
