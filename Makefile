@@ -42,7 +42,7 @@ help:
 	@echo "make bench-deps  install those peers: etcd, PostgreSQL, Redis, wrk (Debian packages; asks for root)"
 	@echo "make clean       remove .venv, caches and ./data"
 
-# One recipe makes both: $(1) is the extras to install. pip's output is shown only when it fails.
+# Both installations use these commands. $(1) is the extras to install. pip's output is shown only when it fails.
 # PIP_CONSTRAINT, unlike -c, also holds inside pip's build environments; pysyncobj comes as source and is built there.
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \

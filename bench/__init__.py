@@ -1,4 +1,4 @@
-"""Benchmarks of kvstore: a load generator for the native door, other stores to compare with, and micro-benchmarks.
+"""Benchmarks of kvstore: a load generator for the native protocol, other stores to compare with, and micro-benchmarks.
 
 `python -m bench core` compares. `python -m bench micro` measures single functions. README.md explains each figure. The
 product never imports this package.

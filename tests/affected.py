@@ -30,7 +30,7 @@ MODULES_MAX: Final = 25
 # Each of these tests starts processes or simulates clusters for many seconds. They run only if they were changed.
 SLOW: Final = ("tests/cluster/", "tests/simulation/test_slice.py", "tests/hardships/", "tests/fuzz/")
 # It reads all sources, so it is near to every change of one.
-FLOORS: Final = "tests.repository.test_layers"
+LAYERS: Final = "tests.repository.test_layers"
 
 
 def changed_files(since: str = "") -> list[str]:
@@ -68,7 +68,7 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
             folder = folder.rpartition(".")[0]
     names = {name_of(path): name for name, path in known.items()}
     reached = {names.get(file, file) for file in changed}
-    needs[FLOORS] |= reached & known.keys()
+    needs[LAYERS] |= reached & known.keys()
     texts = {file.rpartition("/")[2]: file for file in reached - known.keys()}
     if texts:
         pattern = re.compile(rf'["/]({"|".join(map(re.escape, texts))})"')
@@ -80,7 +80,7 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
         distances |= dict.fromkeys(reached, max(distances.values(), default=-1) + 1)
         reached = {name for name in known.keys() - distances.keys() if needs[name] & reached}
     tests = [name for name in distances if name.rpartition(".")[2].startswith("test_")]
-    tests.sort(key=lambda name: (distances[name], name == FLOORS, len(needs[name]), name))
+    tests.sort(key=lambda name: (distances[name], name == LAYERS, len(needs[name]), name))
     return {name_of(known[name]): distances[name] for name in tests}
 
 

@@ -20,16 +20,17 @@ def name_of(path: Path) -> str:
 
 
 @functools.cache
-def imports(path: Path) -> tuple[str, ...]:
-    """Return every module that a file imports when it runs, dotted. `from a import b` gives `a.b` as well as `a`."""
-    return tuple(_imports(path))
+def imports(path: Path, with_types: bool = False) -> tuple[str, ...]:
+    """Return every module that a file imports when it runs, dotted. `from a import b` gives `a.b` as well as `a`.
+    `with_types` adds the imports under `if TYPE_CHECKING`."""
+    return tuple(_imports(path, with_types))
 
 
-def _imports(path: Path) -> Iterator[str]:
+def _imports(path: Path, with_types: bool) -> Iterator[str]:
     package = path.relative_to(ROOT).parent.parts
     source = path.read_text(encoding="utf-8")
     tree = ast.parse(source, str(path))
-    for node in _statements(tree):
+    for node in _statements(tree, with_types):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield alias.name
@@ -50,14 +51,14 @@ def _imports(path: Path) -> Iterator[str]:
                 )
 
 
-def _statements(node: ast.AST) -> Iterator[ast.AST]:
-    """All statements below a node, except those that only a type checker sees."""
+def _statements(node: ast.AST, with_types: bool) -> Iterator[ast.AST]:
+    """Yield all statements below a node."""
     for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING":
+        if not with_types and isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING":
             child.body = []
         if isinstance(child, ast.stmt | ast.excepthandler | ast.match_case):
             yield child
-            yield from _statements(child)
+            yield from _statements(child, with_types)
 
 
 def top(module: str) -> str:
@@ -72,11 +73,11 @@ def modules(*packages: str) -> dict[str, Path]:
     }
 
 
-def imported(path: Path, known: dict[str, Path]) -> set[str]:
+def imported(path: Path, known: dict[str, Path], *, with_types: bool = False) -> set[str]:
     """Return the modules of `known` that a file imports. Of `from a import b` it is `a.b` if that is a module,
     otherwise `a`."""
-    found = {module for module in imports(path) if module in known and known[module] != path}
-    named = set(imports(path))
+    named = set(imports(path, with_types))
+    found = {module for module in named if module in known and known[module] != path}
     return {
         module
         for module in found

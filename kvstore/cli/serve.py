@@ -95,7 +95,7 @@ async def run_node(
         log.info(
             "serving",
             peers=options.peer_listen,
-            clients=node.door.address if node.door is not None else "",
+            clients=node.listener.address if node.listener is not None else "",
             cluster_id=node.options.cluster_id,
             pid=os.getpid(),
         )

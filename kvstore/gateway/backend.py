@@ -1,4 +1,4 @@
-"""What the connections of a gateway work with: clients of the cluster, scripts, cursors and channels.
+"""The parts that all connections of a gateway use: clients of the cluster, scripts, cursors and channels.
 
 The gateway has a client of the cluster with its own access key, and one for each access key that its clients show.
 """

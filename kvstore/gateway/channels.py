@@ -40,7 +40,7 @@ _SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
 
 
 class Subscriber(Protocol):
-    """What is needed here of a `Connection`."""
+    """The part of a `Connection` that this module needs."""
 
     channels: set[bytes]
     patterns: set[bytes]

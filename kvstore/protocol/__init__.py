@@ -1,1 +1,1 @@
-"""What clients and nodes agree on: requests, results, errors, limits and versions, and their bytes."""
+"""The common language of clients and nodes: requests, results, errors, limits and versions, and their bytes."""

@@ -1,4 +1,4 @@
-"""The data types that all rooms share: records, requests, results, events, members.
+"""The data types that all packages share: records, requests, results, events, members.
 
 Requests and results are msgspec structs. They travel as msgpack arrays with a tag in front, so that one call in C both
 decodes and checks a request (`codec.py`). A tag never changes, and neither does the place of a field. A new field goes

@@ -6,7 +6,7 @@ engine's deadline is held at infinity, and this module decides instead. It has t
 
 - Each deadline is random (3.4).
 - A node wins a pre-vote before it raises its term (9.6).
-- A node that hears a living leader grants no vote; it is loyal (4.2.3).
+- A node that hears a living leader grants no vote: leader stickiness (4.2.3).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Elections:
     def lost_leader(self, now: float) -> None:
         """Note that the connection with the leader broke. Start an election early, because the leader may have died.
 
-        If only this node lost the connection, the others are still loyal and grant no pre-vote.
+        If only this node lost the connection, the others still hear the leader and grant no pre-vote.
         """
         self.heard_at = -math.inf
         self.deadline = min(self.deadline, now + self._min_s * (0.1 + 0.4 * self._chance.random()))
@@ -60,7 +60,7 @@ class Elections:
         """Return whether a leader was heard lately. If not, this node may be cut off, and cannot know who leads now."""
         return now - self.heard_at <= self._max_s
 
-    def loyal(self, now: float) -> bool:
+    def sticks_to_leader(self, now: float) -> bool:
         """Return whether this node refuses its vote: it heard a leader lately, or has just
         started and may hear one soon."""
         return now - self.heard_at < self._min_s or now - self._started_at < self._min_s

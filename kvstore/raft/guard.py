@@ -300,8 +300,8 @@ class Guard:
         engine = self.engine
         if m.term < engine.term:
             return [Send(peer, TermNotice(engine.term))]
-        if not m.transfer and self._loyal(now):
-            return self._drop("vote_refused_loyal")
+        if not m.transfer and self._sticks_to_leader(now):
+            return self._drop("vote_refused_for_the_leader")
         message = {
             "type": "request_vote",
             "term": m.term,
@@ -310,8 +310,8 @@ class Guard:
         }
         return [Deliver(peer, message)]
 
-    def _loyal(self, now: float) -> bool:
-        return self.engine.is_leader or self.elections.loyal(now)
+    def _sticks_to_leader(self, now: float) -> bool:
+        return self.engine.is_leader or self.elections.sticks_to_leader(now)
 
     def _vote_reply(self, peer: str, m: VoteReply, _now: float) -> list[Action]:
         engine = self.engine
@@ -361,7 +361,7 @@ class Guard:
             and self.members.get(peer) is None
             and self.applied_last >= (m.last_log_term, m.last_log_index)
         )
-        granted = m.next_term > engine.term and up_to_date and not removed and not self._loyal(now)
+        granted = m.next_term > engine.term and up_to_date and not removed and not self._sticks_to_leader(now)
         return [Send(peer, PreVoteReply(engine.term, m.next_term, granted, removed))]
 
     def _pre_vote_reply(self, peer: str, m: PreVoteReply, _now: float) -> list[Action]:

@@ -14,7 +14,7 @@ A node promises nothing that is not on its disk. If its disk fails, the node goe
 and serves only local reads. If the disk was only full, the server soon opens log and state again. If it is broken, this
 needs a restart.
 
-The batcher limits proposals to four at a time. The doors limit reads.
+The batcher limits proposals to four at a time. The listeners limit reads.
 """
 
 from __future__ import annotations

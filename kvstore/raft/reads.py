@@ -44,7 +44,8 @@ class _Asked(NamedTuple):
 
 
 class ReadIndex:
-    """All reads that wait at one node. The doors limit how many requests they hold, and so how many reads wait here.
+    """All reads that wait at one node. The listeners limit how many requests they hold, and so how many reads wait
+    here.
 
     `send(peer, message)` sends without waiting for the log. The node keeps `members`, the configuration in
     force, up to date.

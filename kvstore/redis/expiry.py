@@ -17,7 +17,7 @@ _SWEPT_MAX = 2_000
 
 
 @command("_NEXT_CHORE", 1, NO_KEYS)
-def next_chore(db: Database, args: Args) -> Reply:
+def next_cleanup(db: Database, args: Args) -> Reply:
     """Return in how many milliseconds a key may expire. 0: there is something to do now. -1: there is nothing."""
     shared = db.shared
     for _ in shared.view.scan(shared.root + GARBAGE, prefix_end(shared.root + GARBAGE)):

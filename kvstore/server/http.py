@@ -1,4 +1,4 @@
-"""The http door of a node: health and metrics.
+"""The http listener of a node: health and metrics.
 
 - `/livez`: 200 while this process answers. If there is no answer, restart it.
 - `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
@@ -49,7 +49,7 @@ _NEEDS_TLS = (
 )
 
 
-class HttpDoor:
+class HttpListener:
     """Each node with an http address has one."""
 
     def __init__(self, env: Environment, node: Observed, log: Log) -> None:
@@ -57,14 +57,14 @@ class HttpDoor:
         self._log = RateLimitedLog(log, env.clock)
         self._node = node
         self._registry = registry_of(node)
-        self._listener: Listener | None = None
+        self._socket: Listener | None = None
         self._server: web.Server | None = None
         self._connections: dict[_Connection, None] = {}  # the one that has been idle for longest comes first
 
     async def start(self, address: str) -> None:
         """Raises OSError if the address cannot be used."""
         server = self._server = web.Server(self._handle)
-        self._listener = await listen(
+        self._socket = await listen(
             self._env,
             address,
             lambda: _Connection(self, server),
@@ -75,12 +75,12 @@ class HttpDoor:
 
     @property
     def address(self) -> str:
-        assert self._listener is not None, "the door is not open"
-        return self._listener.address
+        assert self._socket is not None, "the listener is not open"
+        return self._socket.address
 
     async def stop(self) -> None:
-        if self._listener is not None:
-            self._listener.close()
+        if self._socket is not None:
+            self._socket.close()
         if self._server is not None:
             self._server.pre_shutdown()  # otherwise `shutdown` waits for idle connections
             await self._server.shutdown(_CLOSE_S)
@@ -154,24 +154,24 @@ class HttpDoor:
 class _Connection(web.RequestHandler):
     """aiohttp's protocol of one connection, with time limits."""
 
-    __slots__ = ("_deadline", "_door", "_stream")
+    __slots__ = ("_deadline", "_listener", "_stream")
 
-    def __init__(self, door: HttpDoor, server: web.Server) -> None:
+    def __init__(self, listener: HttpListener, server: web.Server) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEP_ALIVE_S)
-        self._door = door
+        self._listener = listener
         self._deadline: Timer | None = None
         self._stream: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._stream = cast(asyncio.Transport, transport)
-        self._door.opened(self)
+        self._listener.opened(self)
         self._within(HEADERS_S)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._stream = None
         self._within(None)
-        self._door.closed(self)
+        self._listener.closed(self)
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
@@ -189,14 +189,14 @@ class _Connection(web.RequestHandler):
 
     def abort(self) -> None:
         """Close the connection at once, even if an answer is not sent yet. `connection_lost` follows."""
-        self._door.closed(self)
+        self._listener.closed(self)
         if self._stream is not None:
             self._stream.abort()
 
     def _within(self, seconds: float | None) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
-        self._deadline = None if seconds is None else self._door.later(seconds, self.abort)
+        self._deadline = None if seconds is None else self._listener.later(seconds, self.abort)
 
 
 def _text(status: int, text: str) -> web.Response:

@@ -39,7 +39,7 @@ class Observed(Protocol):
 
     def certificate_left_s(self) -> float | None: ...
 
-    def door_stats(self) -> NativeStats | None: ...
+    def listener_stats(self) -> NativeStats | None: ...
 
 
 _TIMES = {
@@ -109,12 +109,12 @@ class NodeCollector:
                 "The time until this node's certificate, or a CA above it, expires.",
                 left_s,
             )
-        stats = node.door_stats()
+        stats = node.listener_stats()
         if stats is not None:
-            yield from _door(stats)
+            yield from _listener(stats)
 
 
-def _door(stats: NativeStats) -> Iterator[Any]:
+def _listener(stats: NativeStats) -> Iterator[Any]:
     yield _gauge("kvstore_connections", "Open connections of clients.", stats.connections)
     yield _gauge("kvstore_connections_plain", "Open connections of clients that do not use TLS.", stats.plain)
     yield _counter("kvstore_connections_accepted", "Connections that were accepted.", stats.accepted)

@@ -1,4 +1,4 @@
-"""The native door: clients send msgpack frames over TCP, many at a time, and get the answers in any order.
+"""The native listener: clients send msgpack frames over TCP, many at a time, and get the answers in any order.
 
 Rules
 - The first frame is `Hello` or `HelloAs`. A client of another protocol version or cluster, or without a valid access
@@ -19,8 +19,8 @@ Rules
   loop. Waiting connections take turns.
 - There is no task and no future for each request.
 
-The door translates and counts. The node decides what a request means, and who the client is (`Handler`). If the node
-has certificates, connections use TLS (`system/tls.py`).
+The listener translates and counts. The node decides what a request means, and who the client is (`Handler`). If the
+node has certificates, connections use TLS (`system/tls.py`).
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _HANDSHAKES_MIN = 16
 # At the limit, one of this many oldest connections without a Hello makes room. So a flood mostly pushes out its own.
 _CANDIDATES = 64
 _SWEEP_S = 1.0
-# How long a door that closes waits until its clients have read their last answers.
+# How long a listener that closes waits until its clients have read their last answers.
 _LINGER_S = 1.0
 # The work of all connections between two looks of the loop at its other sockets and timers. A frame counts as the most
 # costly one of its size: a request for the status, or a request of nothing but the smallest parts.
@@ -84,7 +84,7 @@ _NEEDS_TLS = codec.encode_frame(
 
 
 class Handler(Protocol):
-    """The node, as a door sees it."""
+    """The node, as a listener sees it."""
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None: ...
 
@@ -113,7 +113,7 @@ class NativeStats(Struct, frozen=True):
     answered: tuple[tuple[str, str, int], ...]
 
 
-class NativeDoor:
+class NativeListener:
     """Listens for clients, and keeps their connections. Each node has one."""
 
     def __init__(self, env: Environment, handler: Handler, log: Log, rate: int = 0) -> None:
@@ -124,7 +124,7 @@ class NativeDoor:
         self.call_soon = env.scheduler.call_soon
         self._env = env
         self._limited_log = RateLimitedLog(log, env.clock)
-        self._listener: Listener | None = None
+        self._socket: Listener | None = None
         self._connections: dict[_Connection, None] = {}  # oldest first
         self._strangers: dict[_Connection, None] = {}  # connections that have not sent a Hello, oldest first
         self._places = Usage()  # the connections that have sent it
@@ -145,7 +145,7 @@ class NativeDoor:
 
     async def start(self, address: str) -> None:
         """Raises OSError if the address cannot be used."""
-        self._listener = await listen(
+        self._socket = await listen(
             self._env,
             address,
             self._accept,
@@ -159,8 +159,8 @@ class NativeDoor:
 
     @property
     def address(self) -> str:
-        assert self._listener is not None, "the door is not open"
-        return self._listener.address
+        assert self._socket is not None, "the listener is not open"
+        return self._socket.address
 
     def stats(self) -> NativeStats:
         return NativeStats(
@@ -189,8 +189,8 @@ class NativeDoor:
     def stop_accepting(self) -> None:
         """Take no new connections, and read nothing more. Answers still go out."""
         self._closing = True
-        if self._listener is not None:
-            self._listener.close()
+        if self._socket is not None:
+            self._socket.close()
         for connection in tuple(self._connections):
             connection.update_reading()
             connection.give_up_waiting(shutting_down())
@@ -311,13 +311,13 @@ class _Connection(asyncio.Protocol):
 
     __slots__ = (
         "_closing",
-        "_door",
         "_flush_due",
         "_greeted",
         "_has_said_hello",
         "_held_bytes",
         "_in_flight",
         "_in_flight_bytes",
+        "_listener",
         "_out",
         "_out_bytes",
         "_postponed",
@@ -337,8 +337,8 @@ class _Connection(asyncio.Protocol):
         "peer",
     )
 
-    def __init__(self, door: NativeDoor) -> None:
-        self._door = door
+    def __init__(self, listener: NativeListener) -> None:
+        self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._reader = codec.FrameReader(_HELLO_BYTES_MAX)
         self._has_said_hello = False
@@ -357,8 +357,8 @@ class _Connection(asyncio.Protocol):
         self._send_paused = False
         self._unread_bytes = 0
         self._postponed: deque[Callable[[], object]] = deque()
-        self._progress_at = door.now()
-        self._throttle = Throttle(door.rate, self._progress_at) if door.rate else None
+        self._progress_at = listener.now()
+        self._throttle = Throttle(listener.rate, self._progress_at) if listener.rate else None
         self._turn: Timer | None = None  # set while requests wait for their turn
         self.actor = NOBODY
         self.caller: int | None = None  # whose share it uses, once it has a place
@@ -373,7 +373,7 @@ class _Connection(asyncio.Protocol):
         self.peer = f"{address[0]}:{address[1]}" if address else ""
         self.certificate = transport.get_extra_info("certificate")
         self.is_plain = transport.get_extra_info("sslcontext") is None
-        refused = self._door.opened(self)
+        refused = self._listener.opened(self)
         if refused is not None:
             self._fail(refused.code, refused.message)
 
@@ -385,13 +385,13 @@ class _Connection(asyncio.Protocol):
         self._out.clear()
         self._postponed.clear()
         self._count_buffers()
-        self._door.lost(self)
+        self._listener.lost(self)
 
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        door = self._door
-        if door.left_us <= 0:
+        listener = self._listener
+        if listener.left_us <= 0:
             self._reader.keep(data)
             self._wait_for_loop()
             return
@@ -403,7 +403,7 @@ class _Connection(asyncio.Protocol):
             for body in self._reader.feed(data):
                 if not self._receive(body):
                     return
-                if door.left_us <= 0:
+                if listener.left_us <= 0:
                     self._wait_for_loop()
                     break
         except Refused as error:
@@ -414,8 +414,8 @@ class _Connection(asyncio.Protocol):
             self.update_reading()
 
     def _wait_for_loop(self) -> None:
-        """Leave further frames in the reader, and read no more, until the door calls `go_on`."""
-        self._door.waiting[self] = None
+        """Leave further frames in the reader, and read no more, until the listener calls `go_on`."""
+        self._listener.waiting[self] = None
         self.update_reading()
 
     def go_on(self) -> None:
@@ -426,7 +426,7 @@ class _Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._send_paused = True
-        self._progress_at = self._door.now()
+        self._progress_at = self._listener.now()
         self.update_reading()
 
     def resume_writing(self) -> None:
@@ -449,38 +449,38 @@ class _Connection(asyncio.Protocol):
         self._send(frame)
 
     def _run_postponed(self) -> None:
-        postponed, door = self._postponed, self._door
+        postponed, listener = self._postponed, self._listener
         while postponed and not self.congested:
-            if door.left_us <= 0:
+            if listener.left_us <= 0:
                 self._wait_for_loop()
                 return
-            began = door.now()
+            began = listener.now()
             postponed.popleft()()
-            door.spend(int((door.now() - began) * 1e6))
+            listener.spend(int((listener.now() - began) * 1e6))
 
     # --- requests and answers -----------------------------------------------------------------------------------------
 
     def _receive(self, body: bytes) -> bool:
         """Take one frame. Returns False if the connection ends with it. Raises `Refused` for a wrong frame."""
         frame = codec.decode_client_frame(body)
-        door = self._door
-        door.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
+        listener = self._listener
+        listener.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
         if not self._greeted:
             if not isinstance(frame, (codec.Hello, codec.HelloAs)):
                 raise Refused("the first frame must be Hello, and the next one must wait for Welcome", code=_MALFORMED)
             if self._has_said_hello:
                 raise Refused("Hello came twice", code=_MALFORMED)
             self._has_said_hello = True
-            door.handle(frame, self._welcome, self)
+            listener.handle(frame, self._welcome, self)
             self.update_reading()  # not yet: the client may ask for a sign of life before the node knows who it is
             return not self._closing
         if isinstance(frame, (codec.Hello, codec.HelloAs)):
             raise Refused("Hello came twice", code=_MALFORMED)
         if frame.id <= 0:
             raise Refused(f"request id {frame.id} is not positive", code=_MALFORMED)
-        door.requests += 1
+        listener.requests += 1
         if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
-            door.handle(frame, self._send, self)  # these frames have no answer
+            listener.handle(frame, self._send, self)  # these frames have no answer
             return True
         size = len(body)
         self._in_flight += 1
@@ -491,13 +491,13 @@ class _Connection(asyncio.Protocol):
             self._in_flight_bytes += size
         kind = type(frame)
         if kind is codec.Write:
-            door.handle(frame, self._answer_write, self)
+            listener.handle(frame, self._answer_write, self)
         elif kind is codec.Read:
-            door.handle(frame, self._answer_read, self)
+            listener.handle(frame, self._answer_read, self)
         elif kind is codec.Relayed:
-            door.handle(frame, self._answer_relayed, self)
+            listener.handle(frame, self._answer_relayed, self)
         else:
-            door.handle(frame, self._answer_other, self)
+            listener.handle(frame, self._answer_other, self)
         return True
 
     def _welcome(self, answer: codec.ServerFrame) -> None:
@@ -508,7 +508,7 @@ class _Connection(asyncio.Protocol):
             else:  # this node is starting or stopping, and the client has sent nothing wrong
                 self._fail(error.code, error.message)
             return
-        if not self._door.greeted(self):
+        if not self._listener.greeted(self):
             self._fail("overloaded", share_used("the connections of this node").message)
             return
         self._greeted = True
@@ -539,7 +539,7 @@ class _Connection(asyncio.Protocol):
             outcome = "refused" if codec.is_refusal(answer.result) else "ok"
         else:
             outcome = answer.code if type(answer) is codec.Failure else "ok"
-        self._door.answered[kind, outcome] += 1
+        self._listener.answered[kind, outcome] += 1
         self._in_flight -= 1
         if self._sizes:
             self._in_flight_bytes -= self._sizes.pop(answer.id, 0)
@@ -553,7 +553,7 @@ class _Connection(asyncio.Protocol):
         self._out_bytes += len(data)
         if not self._flush_due:
             self._flush_due = True
-            self._door.call_soon(self._flush)
+            self._listener.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Write all that was sent in this turn."""
@@ -584,16 +584,16 @@ class _Connection(asyncio.Protocol):
 
     def _line_up(self, throttle: Throttle, data: bytes) -> None:
         """Let requests wait for their turn, which may be now. The first frame, and wrong ones, do not wait."""
-        now = self._door.now()
+        now = self._listener.now()
         try:
             for body in self._reader.feed(data):
                 frame = codec.decode_client_frame(body)
                 if self._greeted and frame.id > 0:
                     throttle.add(body, is_sign_of_life(frame), now)
-                    self._door.spend(_FRAME_US)
+                    self._listener.spend(_FRAME_US)
                 elif not self._receive(body):
                     return
-                if self._door.left_us <= 0:
+                if self._listener.left_us <= 0:
                     self._wait_for_loop()
                     break
         except Refused as error:
@@ -602,30 +602,30 @@ class _Connection(asyncio.Protocol):
         if self._turn is None:
             self._take_turn()
             if throttle.waiting and self._has_room:
-                self._door.throttled += 1
+                self._listener.throttled += 1
         elif throttle.full:
             self.update_reading()
 
     def _take_turn(self) -> None:
         """Handle the requests whose turn it is, refuse the late ones, and come back for the rest."""
-        door, throttle = self._door, self._throttle
+        listener, throttle = self._listener, self._throttle
         self._turn = None
         if throttle is None or self._closing:
             return
-        now = door.now()
+        now = listener.now()
         try:
-            while self._has_room and door.left_us > 0 and (body := throttle.next(now)) is not None:
+            while self._has_room and listener.left_us > 0 and (body := throttle.next(now)) is not None:
                 self._receive(body)
             for _ in range(_LATE_AT_ONCE):
                 if (body := throttle.late(now)) is None:
                     break
-                message = f"waited {HOLD_S:g} s for its turn; a connection has {door.rate} requests a second here"
+                message = f"waited {HOLD_S:g} s for its turn; a connection has {listener.rate} requests a second here"
                 self._give_up(body, Unavailable(message, code="overloaded"))
         except Refused as error:
             self._refuse(error)
             return
         if throttle.waiting:
-            self._turn = door.later(throttle.turn_in_s(now), self._take_turn)
+            self._turn = listener.later(throttle.turn_in_s(now), self._take_turn)
         self.update_reading()
 
     def give_up_waiting(self, error: Unavailable) -> None:
@@ -640,7 +640,7 @@ class _Connection(asyncio.Protocol):
             self._receive(body)  # these have no answer, so they cannot be refused, and the watch needs them
             return
         kind = {codec.Write: "write", codec.Read: "read", codec.Relayed: "relayed"}.get(type(frame), "other")
-        self._door.answered[kind, error.code] += 1
+        self._listener.answered[kind, error.code] += 1
         self._send(codec.Failure(frame.id, error.code, error.message))
 
     @property
@@ -651,7 +651,7 @@ class _Connection(asyncio.Protocol):
             or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
             or self._send_paused
             or self._closing
-            or self._door.reads_nothing
+            or self._listener.reads_nothing
             or (self._has_said_hello and not self._greeted)
         )
 
@@ -663,13 +663,13 @@ class _Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         wanted = self._has_room and (self._throttle is None or not self._throttle.full)
-        wanted = wanted and self not in self._door.waiting
+        wanted = wanted and self not in self._listener.waiting
         if wanted and not self._reading:
             self._reading = True
             transport.resume_reading()
             if self._turn is not None:  # requests that waited for room go on as well
                 self._turn.cancel()
-                self._turn = self._door.later(0.0, self._take_turn)
+                self._turn = self._listener.later(0.0, self._take_turn)
         elif not wanted and self._reading:
             self._reading = False
             transport.pause_reading()
@@ -684,11 +684,11 @@ class _Connection(asyncio.Protocol):
             held += self._in_flight_bytes + _SMALL_BYTES * self._in_flight
             held += 0 if self._throttle is None else self._throttle.held_bytes
         more, self._held_bytes = held - self._held_bytes, held
-        buffers = self._door.buffers
+        buffers = self._listener.buffers
         if more > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, more):
-            self._door.closed_for_slowness(self.peer, "its access key has used its share of the memory for buffers")
+            self._listener.closed_for_slowness(self.peer, "its access key has used its share of the memory for buffers")
             self._closing = True
-            self._door.call_soon(self.abort)
+            self._listener.call_soon(self.abort)
         buffers.add(self.caller, more)
 
     def check_deadlines(self, now: float) -> None:
@@ -715,7 +715,7 @@ class _Connection(asyncio.Protocol):
         self._closing = True
         if not self._flush_due:
             self._flush_due = True
-            self._door.call_soon(self._flush)
+            self._listener.call_soon(self._flush)
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -723,7 +723,7 @@ class _Connection(asyncio.Protocol):
 
     def _refuse(self, error: Refused) -> None:
         """Tell the client what was wrong with its frame, and close the connection."""
-        self._door.closed_for_junk(self.peer, error)
+        self._listener.closed_for_junk(self.peer, error)
         self._fail(error.code, error.message)
 
     def _fail(self, code: str, message: str) -> None:
@@ -731,7 +731,7 @@ class _Connection(asyncio.Protocol):
         self.finish()
 
     def _close_slow(self, why: str) -> None:
-        self._door.closed_for_slowness(self.peer, why)
+        self._listener.closed_for_slowness(self.peer, why)
         self._closing = True
         self.abort()
 

@@ -1,7 +1,7 @@
-"""`ServerNode` puts a node together: storage, state, consensus and doors. All requests come in at `handle`.
+"""`ServerNode` puts a node together: storage, state, consensus and listeners. All requests come in at `handle`.
 
-`handle(frame, reply)` takes a frame of the native protocol, from the native door or from an embedded client. It calls
-`reply` exactly once with the answer, at once or later on the loop:
+`handle(frame, reply)` takes a frame of the native protocol, from the native listener or from an embedded client. It
+calls `reply` exactly once with the answer, at once or later on the loop:
 
 - the first frame of a connection goes to `Admission`, which finds out who the client is;
 - writes are checked here, and go to the batcher: without an admin key, through `Screening`. A follower answers
@@ -14,16 +14,16 @@
 If a request is wrong in itself, its result is an `ErrorResult`. If it was not taken, or its outcome is unknown, the
 answer is a `Failure`.
 
-**Start**: lock the directory, open consensus (which opens log and state), open the doors. Only then claim the directory
-for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the next one.
-A founder of a new cluster opens its doors first, and waits for the birth (`raft/birth.py`). Meanwhile it tells clients
-and probes what it waits for.
+**Start**: lock the directory, open consensus (which opens log and state), open the listeners. Only then claim the
+directory for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the
+next one. A founder of a new cluster opens its listeners first, and waits for the birth (`raft/birth.py`). Meanwhile it
+tells clients and probes what it waits for.
 
-**Stop**: stop reading, hand over leadership, answer all requests under way, close the doors, stop consensus. Each step
-has a time limit.
+**Stop**: stop reading, hand over leadership, answer all requests under way, close the listeners, stop consensus. Each
+step has a time limit.
 
 When the disk was full and has space again, the node opens log and state anew (`recovery.py`). This is like a start, but
-the directory stays locked and the doors stay open.
+the directory stays locked and the listeners stay open.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.admission import Admission, ended
 from kvstore.server.batcher import Batcher
 from kvstore.server.certificate import NodeCertificate
-from kvstore.server.chores import Chores
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
 from kvstore.server.long_reads import Job
-from kvstore.server.native import NativeDoor, NativeStats
+from kvstore.server.maintenance import Maintenance
+from kvstore.server.native import NativeListener, NativeStats
 from kvstore.server.quota import QUOTA, Quota
 from kvstore.server.reads import Reads, Waiting
 from kvstore.server.recovery import Recovery
@@ -68,7 +68,7 @@ from kvstore.system.meters import Meter
 from kvstore.work import pause
 
 if TYPE_CHECKING:
-    from kvstore.server.http import HttpDoor
+    from kvstore.server.http import HttpListener
 
 # How long a stopping leader tries to hand over: a few election timeouts. If it fails, the others elect a leader.
 HAND_OVER_S = 2.0
@@ -83,7 +83,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     - `founding_id`: from the names of the initial members and the token. With it, an empty node founds a cluster.
     - `cluster_id`, `ancestors`: those of the cluster that an empty node joins.
     - `founders`: the start reads them from the directory, and the two above as well.
-    - `client_listen`, `http_listen`: if empty, there is no such door. An embedded store has none.
+    - `client_listen`, `http_listen`: if empty, there is no such listener. An embedded store has none.
     - `peer_advertise`, `client_advertise`: the addresses that others and clients are told, if not the above.
     - `certificates`: the connections of the node use TLS. None: they do not.
     - `insecure`: also accept connections without TLS, and clients without a certificate.
@@ -138,12 +138,12 @@ class ServerNode:
         self._reads: Reads
         self._watches: WatchHub
         self._relay: Relay
-        self._chores: Chores
+        self._maintenance: Maintenance
         self._admission: Admission
         self._access: Access  # as the connections and watches were last judged by it
         self._quota: Quota
-        self.door: NativeDoor | None = None
-        self.http: HttpDoor | None = None
+        self.listener: NativeListener | None = None
+        self.http: HttpListener | None = None
         self._certificate: NodeCertificate | None = None
         self.leader_changes = 0
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
@@ -170,10 +170,10 @@ class ServerNode:
         try:
             await self._open()
         except BaseException as error:
-            if self.door is not None:
-                self.door.stop_accepting()
-            await self._close_doors()
-            self.door = self.http = None
+            if self.listener is not None:
+                self.listener.stop_accepting()
+            await self._close_listeners()
+            self.listener = self.http = None
             self._directory.close()
             if isinstance(error, OSError):
                 raise StartupError(f"cannot open the data in {options.data_dir}: {error}") from error
@@ -201,7 +201,7 @@ class ServerNode:
             self._assemble()
             self._access = self.machine.access
             self._refuse_revoked()
-            await self._open_doors()
+            await self._open_listeners()
             if joins:
                 self._directory.claim(meta)
         except BaseException:
@@ -226,7 +226,7 @@ class ServerNode:
         node_id = self._directory.first_log(self._env.chance, may_have_data=restored is not None or len(members) == 1)
         own = model.Member(options.name, "", "", node_id, True)
         self.birth = Birth(self._env, self._log, founding, own, members, options.peer_listen)
-        await self._open_doors()
+        await self._open_listeners()
         founders = await self.birth.wait()
         meta = Meta.of(options.name, born_id(founding, founders), ancestors, founders)
         self._directory.claim(meta)
@@ -237,7 +237,7 @@ class ServerNode:
     def _serve(self) -> None:
         self._running = True
         self._watches.start()
-        self._chores.start()
+        self._maintenance.start()
 
     async def _reopen(self) -> None:
         """Open log and state anew, as a restart does. Raises OSError and `StartupError`; then it may be called again.
@@ -245,7 +245,7 @@ class ServerNode:
         Waiting requests are answered. Watches end, and their clients open them again.
         """
         self._running = False
-        self._chores.stop()
+        self._maintenance.stop()
         self._watches.stop()
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
@@ -271,16 +271,16 @@ class ServerNode:
         if self._certificate is not None:
             self._certificate.stop()
         await self._recovery.stop()
-        self._chores.stop()
+        self._maintenance.stop()
         self._watches.stop()
-        if self.door is not None:
-            self.door.stop_accepting()
+        if self.listener is not None:
+            self.listener.stop_accepting()
         if self._raft.is_leader and sum(member.voter for member in self._raft.members) > 1:
             await self._within(HAND_OVER_S, lambda done: self._raft.transfer("", self._handed_over(done)))
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
-        await self._close_doors()
+        await self._close_listeners()
         await self._raft.stop()
         self._directory.close()
 
@@ -484,7 +484,7 @@ class ServerNode:
         if not raft.is_leader:
             done(not_leading(raft))
         elif self._lags() or (
-            isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._chores.raises_version
+            isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._maintenance.raises_version
         ):
             why = "the leader must first apply entries that may change the cluster's version or access keys; try again"
             done(Unavailable(why, code="membership_busy"))
@@ -548,8 +548,8 @@ class ServerNode:
         """The seconds until the node's certificate, or a CA above it, expires. None if it has none."""
         return None if self._certificate is None else self._certificate.left_s
 
-    def door_stats(self) -> NativeStats | None:
-        return None if self.door is None else self.door.stats()
+    def listener_stats(self) -> NativeStats | None:
+        return None if self.listener is None else self.listener.stats()
 
     # --- events of consensus ------------------------------------------------------------------------------------------
 
@@ -579,8 +579,8 @@ class ServerNode:
         if not changed:
             return  # this node has a new state, with the same keys
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
-        if self.door is not None:
-            self.door.dismiss(lambda actor: access.rights(actor) is not None, ended())
+        if self.listener is not None:
+            self.listener.dismiss(lambda actor: access.rights(actor) is not None, ended())
         self._watches.access_changed()
 
     def _refuse_revoked(self) -> None:
@@ -645,7 +645,9 @@ class ServerNode:
         first_key = self.options.admin_key
         self._admission = Admission(env, raft, lambda: self.machine, needs_key=first_key is not None)
         admin_keys = AdminKeys(env.files, env.clock, self._log, self.options.data_dir, first_key)
-        self._chores = Chores(env, raft, lambda: self.machine, self._log_clock, self._batcher, self._log, admin_keys)
+        self._maintenance = Maintenance(
+            env, raft, lambda: self.machine, self._log_clock, self._batcher, self._log, admin_keys
+        )
         self._quota = Quota(self.options.quota_bytes, lambda: self.machine, self._log)
         self._quota.look()
         self._batcher.entry_version = max(self.machine.version, versions.OLDEST)
@@ -653,16 +655,16 @@ class ServerNode:
         raft.on_applied = self._applied
         raft.on_fatal = self._failed
 
-    async def _open_doors(self) -> None:
-        if self.options.client_listen and self.door is None:
-            door = NativeDoor(self._env, self, self._log, self.options.client_rate)
-            await self._listen(self.options.client_listen, door.start)
-            self.door = door
+    async def _open_listeners(self) -> None:
+        if self.options.client_listen and self.listener is None:
+            listener = NativeListener(self._env, self, self._log, self.options.client_rate)
+            await self._listen(self.options.client_listen, listener.start)
+            self.listener = listener
         if self.options.http_listen and self.http is None:
-            # Imported only here, so that a node without this door starts faster and needs less memory.
-            from kvstore.server.http import HttpDoor
+            # Imported only here, so that a node without this listener starts faster and needs less memory.
+            from kvstore.server.http import HttpListener
 
-            http = HttpDoor(self._env, self, self._log)
+            http = HttpListener(self._env, self, self._log)
             await self._listen(self.options.http_listen, http.start)
             self.http = http
 
@@ -674,10 +676,10 @@ class ServerNode:
         except OSError as error:
             raise cannot_listen(address, error) from error
 
-    async def _close_doors(self) -> None:
-        if self.door is not None:
-            # The door has a time limit of its own, after which it cuts the connections.
-            await self._within(DRAIN_S, self.door.close)
+    async def _close_listeners(self) -> None:
+        if self.listener is not None:
+            # The listener has a time limit of its own, after which it cuts the connections.
+            await self._within(DRAIN_S, self.listener.close)
         if self.http is not None:
             await self.http.stop()
 
@@ -688,12 +690,12 @@ class ServerNode:
             return Unavailable(self._lost.message, code="storage_failed")
         if self.birth is not None:
             return Unavailable(self.birth.why_waiting)
-        # The doors open a moment before the directory is claimed (`start`).
+        # The listeners open a moment before the directory is claimed (`start`).
         return starting() if not self._started or self._raft.failure is None else not_leading(self._raft)
 
     def _pressed(self, pressed: bool) -> None:
-        if self.door is not None:
-            self.door.press(pressed)
+        if self.listener is not None:
+            self.listener.press(pressed)
 
     def _leader_address(self) -> str:
         leader = self._raft.leader

@@ -17,7 +17,7 @@ One change may match tens of thousands of watches. So the hub's work pauses, and
 (`in_order.py`). Meanwhile the node applies further entries.
 
 A slow watch costs almost nothing. It ends when the history that it needs next is compacted (`revision_compacted`). The
-door closes its connection if the client reads nothing at all.
+listener closes its connection if the client reads nothing at all.
 
 Before a watch opens, this node must have every write that was acknowledged before. It asks the leader for this
 (`read_index`), once for all watches that wait. A watch that begins in the past needs no such question. A watch ends
@@ -61,8 +61,8 @@ WATCHES_MAX = 100_000
 # turns.
 FRAME_BYTES = 64 * 1024
 # How many bytes of events a connection gets in one turn. The window only bounds a single watch. Thousands of watches
-# that match one large event would together leave more unread than a door allows. The native door counts a connection as
-# congested at the same size.
+# that match one large event would together leave more unread than a listener allows. The native listener counts a
+# connection as congested at the same size.
 GATHERED_BYTES_MAX = 1024 * 1024
 # How many of the watches in line for a connection go on first: it has room for this many full frames. If thousands went
 # on at once, most would find the connection full again. While there is room left, twice as many follow each time.

@@ -2,7 +2,7 @@
 
 `raft`, `server` and `state` get it as protocols. The real implementations stand below them. Tests pass others: then the
 same code runs in virtual time, on disks that lose what was not synced. A test forbids modules such as `time`, `random`,
-`os`, `socket` and `threading` in those three rooms.
+`os`, `socket` and `threading` in those three packages.
 
 A node lives on one event loop. Only the methods that say so may be called from other threads.
 """

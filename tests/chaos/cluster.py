@@ -1,6 +1,6 @@
 """A cluster of real processes that are connected with each other, and with clients, only through the proxy.
 
-Each node listens on its own ports, but advertises two doors of the proxy. The harness's own requests (`status`,
+Each node listens on its own ports, but advertises two listeners of the proxy. The harness's own requests (`status`,
 `leader`, `converged`) go directly to a node. So they see what it says even if nobody else can reach it.
 
 `fill_disk` makes a disk full: it limits the size of the files that the process writes (RLIMIT_FSIZE, which needs no
@@ -20,7 +20,7 @@ from pathlib import Path
 from types import TracebackType
 
 from tests.chaos.network import Network
-from tests.chaos.proxy import Door
+from tests.chaos.proxy import Listener
 from tests.cluster.harness import COMMAND, ClusterProcesses, Main, NodeProcess, free_ports, until
 from tests.patience import PATIENCE_S
 
@@ -40,16 +40,16 @@ class ProxiedCluster(ClusterProcesses):
     ) -> None:
         super().__init__(path, nodes, main=main, arguments=arguments, environment=environment)
         self.network = Network(seed)
-        self._doors: dict[str, tuple[int, int]] = {}
+        self._listeners: dict[str, tuple[int, int]] = {}
         self._fresh = itertools.count(1)
         for name in self.nodes:
-            self._plan_doors(name)
+            self._plan_listeners(name)
 
     async def __aenter__(self) -> ProxiedCluster:
         await self.network.__aenter__()
         try:
             for name in self.nodes:
-                await self._open_doors(name)
+                await self._open_listeners(name)
             await super().__aenter__()
         except BaseException:
             await self.network.__aexit__(None, None, None)
@@ -66,11 +66,11 @@ class ProxiedCluster(ClusterProcesses):
 
     @property
     def endpoints(self) -> str:
-        return ",".join(self._door_addresses(name)[1] for name in self.nodes)
+        return ",".join(self._listener_addresses(name)[1] for name in self.nodes)
 
     @property
     def peers(self) -> str:
-        return ",".join(f"{name}={'/'.join(self._door_addresses(name))}" for name in self._initial)
+        return ",".join(f"{name}={'/'.join(self._listener_addresses(name))}" for name in self._initial)
 
     def serve_arguments(self, name: str) -> list[str]:
         return [*super().serve_arguments(name), *self._where(name)]
@@ -79,25 +79,25 @@ class ProxiedCluster(ClusterProcesses):
         """Return where a node listens, and the options with the addresses that it advertises. If an option is given
         twice, the last one counts."""
         node = self.nodes[name]
-        peer, client = self._door_addresses(name)
+        peer, client = self._listener_addresses(name)
         return [
             "--listen", node.peer_address, "--client-listen", node.client_address,
             "--advertise", peer, "--client-advertise", client, "--with-parent",
         ]  # fmt: skip
 
-    def _door_addresses(self, name: str) -> tuple[str, str]:
-        peer, client = self._doors[name]
+    def _listener_addresses(self, name: str) -> tuple[str, str]:
+        peer, client = self._listeners[name]
         return f"127.0.0.1:{peer}", f"127.0.0.1:{client}"
 
-    def _plan_doors(self, name: str) -> None:
+    def _plan_listeners(self, name: str) -> None:
         peer, client = free_ports(2)
-        self._doors[name] = (peer, client)
+        self._listeners[name] = (peer, client)
 
-    async def _open_doors(self, name: str) -> None:
+    async def _open_listeners(self, name: str) -> None:
         node = self.nodes[name]
-        peer, client = self._doors[name]
-        await self.network.open(Door(name, peer, port_of(node.peer_address), for_peers=True))
-        await self.network.open(Door(name, client, port_of(node.client_address), for_peers=False))
+        peer, client = self._listeners[name]
+        await self.network.open(Listener(name, peer, port_of(node.peer_address), for_peers=True))
+        await self.network.open(Listener(name, client, port_of(node.client_address), for_peers=False))
 
     # --- joining and leaving ------------------------------------------------------------------------------------------
 
@@ -107,8 +107,8 @@ class ProxiedCluster(ClusterProcesses):
         if name not in self.nodes:
             peer_port, client_port = free_ports(2)
             self.nodes[name] = NodeProcess(name, self.path, peer_port, client_port)
-            self._plan_doors(name)
-            await self._open_doors(name)
+            self._plan_listeners(name)
+            await self._open_listeners(name)
         node = self.nodes[name]
         arguments = [
             "join", "--name", name, "--data-dir", str(node.data_dir), "--endpoints", through, "--timeout", "10",
@@ -124,7 +124,7 @@ class ProxiedCluster(ClusterProcesses):
         shutil.rmtree(node.data_dir)
 
     def forget(self, name: str) -> None:
-        """Forget a node that has left. Its doors stay, but lead nowhere."""
+        """Forget a node that has left. Its listeners stay, but lead nowhere."""
         node = self.nodes[name]
         assert not node.running, f"{name} still runs"
         node.reap()

@@ -1,7 +1,7 @@
 """Runs the proxy as a process of its own, and gives it commands.
 
     async with Network() as network:
-        await network.open(Door("n1", 20001, 20002, for_peers=True))
+        await network.open(Listener("n1", 20001, 20002, for_peers=True))
         await network.cut(HOLD, ["n1"], ["n2", "n3"])
         await network.heal()
 
@@ -27,7 +27,7 @@ from typing import Any, NoReturn
 import msgspec
 import uvloop
 
-from tests.chaos.proxy import PASS, Counts, Door, Proxy, Rule
+from tests.chaos.proxy import PASS, Counts, Listener, Proxy, Rule
 from tests.patience import PATIENCE_S
 
 _ROOT = Path(__file__).parents[2]
@@ -38,7 +38,7 @@ _LINE_BYTES_MAX = 1024 * 1024
 
 
 class _Open(msgspec.Struct, tag="open"):
-    door: Door
+    listener: Listener
 
 
 class _Rules(msgspec.Struct, tag="rules"):
@@ -105,8 +105,8 @@ class Network:
         assert self._process is not None, "not started"
         return self._process.pid
 
-    async def open(self, door: Door) -> None:
-        await self._tell(_Open(door))
+    async def open(self, listener: Listener) -> None:
+        await self._tell(_Open(listener))
 
     async def cut(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Set the rule for the data between `sources` and `targets`, in both directions."""
@@ -163,7 +163,7 @@ async def _serve(seed: int) -> None:
         command = _decoder.decode(line)
         match command:
             case _Open():
-                await proxy.open(command.door)
+                await proxy.open(command.listener)
             case _Rules():
                 for pair in command.pairs:
                     proxy.set_rule(*pair, command.rule)

@@ -1,8 +1,8 @@
 """A TCP proxy between nodes, and between clients and nodes. It treats the data as a bad network does.
 
-A `Door` is a port in front of one node's port. On a door for peers, the first frame of the handshake names the sender
-(see `kvstore/raft/wire/connection.py`). The proxy reads nothing else of the data. All clients together are one party,
-`CLIENTS`. There is a rule for each ordered pair of parties. It applies to all data from the first to the second,
+A `Listener` is a port in front of one node's port. On a listener for peers, the first frame of the handshake names the
+sender (see `kvstore/raft/wire/connection.py`). The proxy reads nothing else of the data. All clients together are one
+party, `CLIENTS`. There is a rule for each ordered pair of parties. It applies to all data from the first to the second,
 whichever of them opened the connection:
 
 | mode | bytes on their way | a new connection meanwhile | when the rule is removed |
@@ -70,7 +70,7 @@ DROP = Rule(mode=Mode.DROP)
 REJECT = Rule(mode=Mode.REJECT)
 
 
-class Door(msgspec.Struct, frozen=True):
+class Listener(msgspec.Struct, frozen=True):
     """`127.0.0.1:port` leads to `127.0.0.1:target_port`, on which the party `target` listens for
     other nodes or for clients."""
 
@@ -112,15 +112,17 @@ class Proxy:
         self._wires: dict[_Wire, None] = {}
         self._dialling: set[asyncio.Task[None]] = set()
 
-    # --- doors --------------------------------------------------------------------------------------------------------
+    # --- listeners ----------------------------------------------------------------------------------------------------
 
-    async def open(self, door: Door) -> None:
+    async def open(self, listener: Listener) -> None:
         loop = asyncio.get_running_loop()
-        assert door.port not in self._servers, f"there is a door at port {door.port}"
-        self._servers[door.port] = await loop.create_server(lambda: _Wire(self, door).near, "127.0.0.1", door.port)
+        assert listener.port not in self._servers, f"there is a listener at port {listener.port}"
+        self._servers[listener.port] = await loop.create_server(
+            lambda: _Wire(self, listener).near, "127.0.0.1", listener.port
+        )
 
     async def close(self) -> None:
-        """Close all doors and connections."""
+        """Close all listeners and connections."""
         for server in self._servers.values():
             server.close()
         self._servers.clear()
@@ -170,7 +172,7 @@ class Proxy:
         return len(found)
 
     def _between(self, one: str, other: str) -> list[_Wire]:
-        return [wire for wire in self._wires if {wire.dialler, wire.door.target} == {one, other}]
+        return [wire for wire in self._wires if {wire.dialler, wire.listener.target} == {one, other}]
 
     # --- called by the wires ------------------------------------------------------------------------------------------
 
@@ -191,18 +193,19 @@ class Proxy:
     async def _dial(self, wire: _Wire) -> None:
         loop = asyncio.get_running_loop()
         try:
-            await loop.create_connection(lambda: wire.far, "127.0.0.1", wire.door.target_port)
+            await loop.create_connection(lambda: wire.far, "127.0.0.1", wire.listener.target_port)
         except OSError:
             wire.abort()  # the closest that a proxy can come to "connection refused"
 
 
 class _Wire:
-    """One connection through a door. `near` is the end of the party that opened it, `far` that of the door's target."""
+    """One connection through a listener. `near` is the end of the party that opened it, `far` that of the listener's
+    target."""
 
-    def __init__(self, proxy: Proxy, door: Door) -> None:
+    def __init__(self, proxy: Proxy, listener: Listener) -> None:
         self.proxy = proxy
-        self.door = door
-        self.dialler = "" if door.for_peers else CLIENTS
+        self.listener = listener
+        self.dialler = "" if listener.for_peers else CLIENTS
         self.near, self.far = _End(self), _End(self)
         self.near.other, self.far.other = self.far, self.near
         self.is_deaf = False
@@ -246,8 +249,8 @@ class _Wire:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        there = self.proxy.rule(self.dialler, self.door.target).mode
-        back = self.proxy.rule(self.door.target, self.dialler).mode
+        there = self.proxy.rule(self.dialler, self.listener.target).mode
+        back = self.proxy.rule(self.listener.target, self.dialler).mode
         if Mode.REJECT in (there, back):
             self.proxy.counts.refused_connections += 1
             self.abort()
@@ -257,7 +260,7 @@ class _Wire:
             self.proxy.dial(self)
 
     def rule(self, source: _End) -> Rule:
-        ends = (self.dialler, self.door.target)
+        ends = (self.dialler, self.listener.target)
         return self.proxy.rule(*(ends if source is self.near else reversed(ends)))
 
     def rule_changed(self, source: str, before: Rule) -> None:

@@ -1,7 +1,7 @@
 """Checks the records below a root of Redis keys: they fit together, and nothing is left of what is gone.
 
 - `redis_records`: each member record belongs to the table of one key, and the key says how many members there are.
-- `redis_leftovers`: when the chores are done, no record waits for them.
+- `redis_leftovers`: when the cleanup is done, no record waits for it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _TIME_BYTES = 8
 
 
 def leftovers(records: Mapping[bytes, bytes], root: bytes) -> list[bytes]:
-    """Return the keys of the records that wait for a chore."""
+    """Return the keys of the records that wait for the cleanup."""
     return [key for key in records if key.startswith((root + GARBAGE, root + EXPIRY))]
 
 

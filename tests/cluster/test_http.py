@@ -16,7 +16,7 @@ from tests.patience import PATIENCE_S
 
 
 class HttpCluster(ClusterProcesses):
-    """Three nodes, each with an http door."""
+    """Three nodes, each with an http listener."""
 
     def __init__(self, path: Path, arguments: tuple[str, ...] = ()) -> None:
         super().__init__(path, arguments=arguments)

@@ -57,8 +57,8 @@ def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pyt
     assert [granted(node, asked, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
     node.sent(RemoveAccess("shop"), node.ops)
     assert node.machine.expiry_due(node.now_ms) or node.machine.lease_expiry_due(node.now_ms)
-    for chore in (model.ExpireSessions(), model.ExpireLeases()):
-        node.sent(chore, NODE)
+    for request in (model.ExpireSessions(), model.ExpireLeases()):
+        node.sent(request, NODE)
     assert not node.machine.expiry_due(node.now_ms)
     assert not node.machine.lease_expiry_due(node.now_ms)
     assert granted(node, asked, node.ops) == 7

@@ -275,7 +275,7 @@ def test_a_store_with_too_large_a_record_of_messages_can_be_backed_up() -> None:
 
 
 @pytest.mark.parametrize(
-    ("making", "before", "chore"),
+    ("making", "before", "cleanup"),
     [
         ("SETRANGE k{0} 1000000 a;PEXPIRE k{0} 5", "PING", "_EXPIRE"),
         ("SETRANGE k{} 1000000 a", "PING", "_FLUSHDB"),
@@ -283,15 +283,15 @@ def test_a_store_with_too_large_a_record_of_messages_can_be_backed_up() -> None:
     ],
     ids=["expire", "flush", "sweep"],
 )
-def test_large_values_do_not_stop_the_cleaning_for_ever(making: str, before: str, chore: str) -> None:
+def test_large_values_do_not_stop_the_cleaning_for_ever(making: str, before: str, cleanup: str) -> None:
     node = Node()
     for number in range(36):
         node.run(block(*making.format(number).split(";")))
     node.run(block(before))
     node.now_ms += 10
-    assert node.do(RunCommands(ROOT, (block(chore),)), version=6).answers[0].startswith(answers.REFUSED)
+    assert node.do(RunCommands(ROOT, (block(cleanup),)), version=6).answers[0].startswith(answers.REFUSED)
     for _ in range(19):
-        assert node.run(block(chore))[0].startswith(b":")
+        assert node.run(block(cleanup))[0].startswith(b":")
     assert node.keys() == []
 
 

@@ -215,7 +215,7 @@ class Node:
     def certificate_left_s(self) -> float:
         return 1.0
 
-    def door_stats(self) -> NativeStats:
+    def listener_stats(self) -> NativeStats:
         counts: dict[str, Any] = dict.fromkeys(NativeStats.__struct_fields__, 1)
         return NativeStats(**counts | {"junk": (("malformed_frame", 1),), "answered": (("get", "ok", 1),)})
 

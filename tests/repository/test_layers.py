@@ -1,4 +1,4 @@
-"""Checks the floors of docs/architecture.md: which room imports which, and how code reaches the outside world."""
+"""Checks the layers of docs/architecture.md: which package imports which, and how code reaches the outside world."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import pytest
 
 from tests.imports import ROOT, imported, imports, modules, name_of, sources, top
 
-# The rooms of its package that each room may import, besides itself. A room is a folder or a file directly in the
-# package. A single module of a room can be listed as "room.module".
-GROUND = {"protocol", "shares", "work"}
+# The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
+# A single module of a package can be listed as "package.module".
+LOWEST = {"protocol", "shares", "work"}
 OUTSIDE = {f"system.{name}" for name in ("countdown", "env", "rate_limited_log", "dialling", "shortage")}
 OUTSIDE |= {"system.backoff", "system.meters"}
 OUTSIDE |= {"system.certificates", "system.tls", "system.trust", "system.x509"}
@@ -22,14 +22,14 @@ KVSTORE = {
     "work": set(),
     "system": {"protocol"},
     "redis": {"protocol", "work"},
-    "state": GROUND | {"system.compactor", "system.shortage", "redis"},
-    "raft": GROUND | OUTSIDE,
-    "server": GROUND | OUTSIDE | {"state", "raft", "redis"},
-    "client": GROUND | {"system"},
-    "gateway": GROUND | {"system", "redis", "client"},
-    "embedded": GROUND | {"system", "state", "raft", "server", "client"},
-    "cli": GROUND | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
-    "": GROUND | {"client", "embedded", "system.certificates", "system.https"},
+    "state": LOWEST | {"system.compactor", "system.shortage", "redis"},
+    "raft": LOWEST | OUTSIDE,
+    "server": LOWEST | OUTSIDE | {"state", "raft", "redis"},
+    "client": LOWEST | {"system"},
+    "gateway": LOWEST | {"system", "redis", "client"},
+    "embedded": LOWEST | {"system", "state", "raft", "server", "client"},
+    "cli": LOWEST | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
+    "": LOWEST | {"client", "embedded", "system.certificates", "system.https"},
 }
 BASE = {"shared", "contracts"}
 SERVICES = {
@@ -70,41 +70,45 @@ OUTSIDE_WORLD = {
 PICKLES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"}
 
 
-@pytest.mark.parametrize(("package", "floors"), [("kvstore", KVSTORE), ("services", SERVICES)])
-def test_a_room_imports_only_from_lower_floors(package: str, floors: dict[str, set[str]]) -> None:
-    known = modules(package)
-    rooms = {name.split(".")[1] if "." in name else "" for name in known}
-    assert rooms - {""} <= set(floors), f"these rooms have no floor yet: {sorted(rooms - set(floors))}"
+@pytest.mark.parametrize(("root", "layers"), [("kvstore", KVSTORE), ("services", SERVICES)])
+def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, set[str]]) -> None:
+    known = modules(root)
+    packages = {name.split(".")[1] if "." in name else "" for name in known}
+    assert packages - {""} <= set(layers), f"these packages have no layer yet: {sorted(packages - set(layers))}"
     for name, path in known.items():
-        room = name.split(".")[1] if "." in name else ""
+        package = name.split(".")[1] if "." in name else ""
         for module in imported(path, known):
-            target = module.removeprefix(package).removeprefix(".")
-            allowed = {target, target.split(".")[0]} & (floors.get(room, set()) | {room})
-            assert allowed, f"{name_of(path)} imports {module}, which is not below {room or package}"
+            target = module.removeprefix(root).removeprefix(".")
+            allowed = {target, target.split(".")[0]} & (layers.get(package, set()) | {package})
+            assert allowed, f"{name_of(path)} imports {module}, which is not below {package or root}"
 
 
-@pytest.mark.parametrize(("package", "rooms"), [("kvstore", KVSTORE), ("services", SERVICES)])
-def test_the_page_shows_the_floors(package: str, rooms: dict[str, set[str]]) -> None:
-    """In the tables of docs/architecture.md, all that a room may import stands on lower floors."""
+@pytest.mark.parametrize(("root", "packages"), [("kvstore", KVSTORE), ("services", SERVICES)])
+def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> None:
+    """In the tables of docs/architecture.md, all that a package may import stands in lower layers."""
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
-    table = page.partition(f"### {package}/")[2].partition("\n#")[0]
-    floors = {
-        name.removesuffix(".py"): int(floor) for floor, name in re.findall(r"^\| (\d+) \| `(\S+)` \|", table, re.M)
+    table = page.partition(f"### {root}/")[2].partition("\n#")[0]
+    layers = {
+        name.removesuffix(".py"): int(layer) for layer, name in re.findall(r"^\| (\d+) \| `(\S+)` \|", table, re.M)
     }
-    assert set(floors) == {room or "__init__" for room in rooms}
-    for room, below in rooms.items():
-        floor = floors.get(room or "__init__", 1)
+    assert set(layers) == {package or "__init__" for package in packages}
+    for package, below in packages.items():
+        layer = layers.get(package or "__init__", 1)
         for name in below:
             if name not in {"users.email_index", "users.emails"}:
-                lower = floors.get(name.partition(".")[0] or "__init__", 1)
-                assert lower < floor, f"the page does not show {name} below {room}"
+                lower = layers.get(name.partition(".")[0] or "__init__", 1)
+                assert lower < layer, f"the page does not show {name} below {package}"
 
 
-@pytest.mark.parametrize("package", ["kvstore", "services", "bench", "tests"])
-def test_no_modules_import_each_other_in_a_circle(package: str) -> None:
-    known = modules(package)
+@pytest.mark.parametrize("root", ["kvstore", "services", "bench", "tests"])
+def test_no_modules_import_each_other_in_a_circle(root: str) -> None:
+    """Imports for the type checker count too. Only among the tests they do not: the parts of a simulated world name
+    the world in their types."""
+    known = modules(root)
     try:
-        TopologicalSorter({name: imported(path, known) for name, path in known.items()}).prepare()
+        TopologicalSorter(
+            {name: imported(path, known, with_types=root != "tests") for name, path in known.items()}
+        ).prepare()
     except CycleError as error:
         pytest.fail(f"these modules import each other in a circle: {' -> '.join(reversed(error.args[1]))}")
 

@@ -24,7 +24,7 @@ from tests.security.effort import EFFORT, Effort
 
 NODES: Final = 3
 # Attacks that go on for as long as there is time.
-ENDLESS: Final = "security/test_doors.py"
+ENDLESS: Final = "security/test_ports.py"
 
 
 class Reporter:

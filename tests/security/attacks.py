@@ -212,11 +212,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/state/test_access.py::test_a_session_belongs_to_the_key_that_opened_it",
     ),
     # malformed input
-    "requests": ("security/test_doors.py::test_requests",),
-    "messages": ("security/test_doors.py::test_messages_of_nodes",),
-    "handshakes": ("security/test_doors.py::test_tls_handshakes",),
-    "certificates": ("security/test_doors.py::test_certificates",),
-    "urls": ("security/test_doors.py::test_urls",),
+    "requests": ("security/test_ports.py::test_requests",),
+    "messages": ("security/test_ports.py::test_messages_of_nodes",),
+    "handshakes": ("security/test_ports.py::test_tls_handshakes",),
+    "certificates": ("security/test_ports.py::test_certificates",),
+    "urls": ("security/test_ports.py::test_urls",),
     "hostile-input": ("services/pages/test_hostile_input.py",),
 }
 

@@ -30,7 +30,7 @@ def test_an_attack_that_succeeds_is_reported() -> None:
     lines: list[str] = []
     config = SimpleNamespace(get_terminal_writer=lambda: SimpleNamespace(line=lines.append))
     good = Attack("good", "read a letter", "It is sealed", ("a.py::test_seal",))
-    bad = Attack("bad", "open a door", "It is locked", ("a.py::test_lock", "b.py"))
+    bad = Attack("bad", "open a listener", "It is locked", ("a.py::test_lock", "b.py"))
     untried = Attack("untried", "use a tool", "It is not here", ("c.py",))
     reporter = Reporter([good, bad, untried], Effort())
     items = [
@@ -51,6 +51,6 @@ def test_an_attack_that_succeeds_is_reported() -> None:
     assert lines == [
         "stopped    good             read a letter → It is sealed",
         "\nIt was open!\n",
-        "SUCCEEDED  bad              open a door → It is locked (7 keys)",
+        "SUCCEEDED  bad              open a listener → It is locked (7 keys)",
         "not tried  untried          use a tool → It is not here",
     ]

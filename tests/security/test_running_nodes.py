@@ -18,7 +18,7 @@ from tests.cluster.harness import GREETING, ClusterProcesses, until
 from tests.fakes.pki import Pki
 from tests.kvstore.raft.wire.test_transport import PREFIX
 from tests.patience import PATIENCE_S
-from tests.security.test_doors import peer_frame
+from tests.security.test_ports import peer_frame
 
 SECRET = b"only for the client"
 READ = codec.encode_frame(codec.Read(2, codec.ReadLevel.LOCAL, 0, Raw(codec.encode_request(model.Range(b"a", b"z")))))

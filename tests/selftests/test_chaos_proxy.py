@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from kvstore.raft.wire.connection import Connection, Identity, Purpose
-from tests.chaos.proxy import CLIENTS, DROP, HOLD, PASS, REJECT, Door, Proxy, Rule, dialler_of
+from tests.chaos.proxy import CLIENTS, DROP, HOLD, PASS, REJECT, Listener, Proxy, Rule, dialler_of
 from tests.cluster.harness import free_ports, until
 from tests.patience import PATIENCE_S
 
@@ -41,7 +41,7 @@ class Target:
 
 
 class World:
-    """A proxy with a door for the peers of n2 and one for its clients, and n2's two servers behind them."""
+    """A proxy with a listener for the peers of n2 and one for its clients, and n2's two servers behind them."""
 
     def __init__(self, proxy: Proxy, peers: Target, clients: Target, peer_port: int, client_port: int) -> None:
         self.proxy = proxy
@@ -74,8 +74,8 @@ async def world() -> AsyncIterator[World]:
     servers = [await asyncio.start_server(target.serve, "127.0.0.1", 0) for target in (peers, clients)]
     behind = [server.sockets[0].getsockname()[1] for server in servers]
     peer_port, client_port = free_ports(2)
-    await proxy.open(Door("n2", peer_port, behind[0], for_peers=True))
-    await proxy.open(Door("n2", client_port, behind[1], for_peers=False))
+    await proxy.open(Listener("n2", peer_port, behind[0], for_peers=True))
+    await proxy.open(Listener("n2", client_port, behind[1], for_peers=False))
     made = World(proxy, peers, clients, peer_port, client_port)
     try:
         yield made
@@ -251,7 +251,7 @@ async def test_a_rule_is_for_its_pair_only() -> None:
         await arrived(it.peers, b"more of n3")
 
 
-async def test_a_rejected_pair_is_reset_and_finds_the_door_closed() -> None:
+async def test_a_rejected_pair_is_reset_and_finds_the_listener_closed() -> None:
     async with world() as it:
         reader, writer = await it.dial_as("n1")
         writer.write(b"before")
@@ -324,10 +324,10 @@ async def test_a_reset_ends_only_the_present_connections() -> None:
         await arrived(it.clients, b"again")
 
 
-async def test_a_door_without_a_target_closes_the_connection() -> None:
+async def test_a_listener_without_a_target_closes_the_connection() -> None:
     proxy = Proxy()
     port, nobody = free_ports(2)
-    await proxy.open(Door("n2", port, nobody, for_peers=False))
+    await proxy.open(Listener("n2", port, nobody, for_peers=False))
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     assert await ends(reader)
     writer.close()

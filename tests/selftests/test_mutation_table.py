@@ -55,7 +55,7 @@ def test_the_lowest_seed_counts_even_if_a_higher_one_ends_first() -> None:
 
 def test_the_page_has_a_row_for_each_mutant_in_the_order_of_the_rules() -> None:
     page = f"# Testing\n\n{BEGIN}\nold\n{END}\n\nmore\n"
-    names = ["no_loyalty", "acknowledgements_of_other_terms"]
+    names = ["no_leader_stickiness", "acknowledgements_of_other_terms"]
     trials = [Trial(MUTANTS[name]) for name in names]
     trials[0].caught = Outcome(options=Options(seed=7, nodes=5), counts=Counts(), rule="one vote", at_s=12.34)
     written = write_table(page, trials, 200, complete=True)

@@ -495,7 +495,7 @@ def test_each_rule_of_the_run_itself_can_be_broken(
     rule: str, owner: type, name: str, broken: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, broken)
-    # In a cluster of two, the exam always hands over to the other node.
+    # In a cluster of two, the last check always hands over to the other node.
     without = tuple(kind for kind in FAULTS if kind != "clock jump")
     calm = Options(seed=1, nodes=2, duration_s=1.0, without=without)
     assert run(calm).rule == rule

@@ -28,8 +28,8 @@ def test_cuts_crashes_and_hand_overs_break_no_rule() -> None:
 
 def test_a_vote_while_the_leader_is_alive() -> None:
     cluster = running()
-    cluster.nodes["b"]._guard._loyal = lambda _now: False  # type: ignore[method-assign]
-    with violates("loyalty", "b considers a vote for c", "the leader a"):
+    cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
+    with violates("leader stickiness", "b considers a vote for c", "the leader a"):
         term = cluster.nodes["b"].term + 1
         actions = cluster.nodes["b"]._guard.receive("c", RequestVote(term, 100, term - 1), cluster.time.now_s)
         assert actions
@@ -39,8 +39,8 @@ def test_a_vote_while_the_leader_is_alive() -> None:
 def test_a_pre_vote_while_the_leader_is_alive() -> None:
     cluster = running()
     cluster.silence("a", "c")
-    cluster.nodes["b"]._guard._loyal = lambda _now: False  # type: ignore[method-assign]
-    with violates("loyalty", "b considers a pre-vote for c"):
+    cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
+    with violates("leader stickiness", "b considers a pre-vote for c"):
         cluster.time.advance(2.0)
 
 

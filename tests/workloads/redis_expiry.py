@@ -1,4 +1,4 @@
-"""Keys of all sizes that expire or are deleted, and the chores that remove what is left of them.
+"""Keys of all sizes that expire or are deleted, and the cleanup that removes what is left of them.
 
 In the end, nothing may be left of these keys, and the records of all Redis keys must fit together.
 """
@@ -42,7 +42,7 @@ class RedisExpiryWorkload:
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         gateway = self._gateways.of(kv)
         if chance.random() < 0.4:
-            entry = self.history.begin(worker, "chores")
+            entry = self.history.begin(worker, "cleanup")
             try:
                 entry.ok(await gateway.delete_expired())
             except _FAILED as error:
@@ -73,7 +73,7 @@ class RedisExpiryWorkload:
         )
 
     async def finish(self, kv: Client) -> None:
-        """Let all keys expire soon. Then do chores until nothing is left to do, and read all records."""
+        """Let all keys expire soon. Then clean up until nothing is left to do, and read all records."""
         gateway, until_s = self._gateways.of(kv), self.history.now_s() + GONE_WITHIN_S
         with gateway.connected() as redis:
             expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_HOT)]
@@ -83,7 +83,7 @@ class RedisExpiryWorkload:
                 while await gateway.delete_expired():
                     pass
             except _FAILED as error:
-                raise Unexpected(f"the chores fail: {error}") from error
+                raise Unexpected(f"the cleanup fails: {error}") from error
             self._records = {record.key: record.value async for record in kv.scan(prefix=REDIS_ROOT)}
             if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > until_s:
                 return

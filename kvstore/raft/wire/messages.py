@@ -53,7 +53,7 @@ class AppendReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class RequestVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """A candidate asks for a vote. `transfer`: the leader asked for this election, so nodes need not be loyal to it."""
+    """A candidate asks for a vote. `transfer`: the leader asked for this election, so nodes need not stick to it."""
 
     term: int
     last_log_index: int

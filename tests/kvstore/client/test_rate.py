@@ -1,4 +1,4 @@
-"""The client at a door with a rate limit, in virtual time. It keeps to the rate, and keeps its
+"""The client at a listener with a rate limit, in virtual time. It keeps to the rate, and keeps its
 connection and its leases."""
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Raw
 
 from kvstore import Client, KvError
 from kvstore.protocol import codec, model
-from kvstore.server.native import NativeDoor
+from kvstore.server.native import NativeListener
 from kvstore.server.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
 from tests.fakes.network import FakeNetwork, run
@@ -83,8 +83,8 @@ class Setup:
         self.network = FakeNetwork(self.world)
         self.leader = Leader(self.world)
         environment = virtual_environment(self.world, self.network.host("n1"))
-        self.door = NativeDoor(environment, self.leader, RecordingLog(), rate)
-        run(self.door.start(ADDRESS))
+        self.listener = NativeListener(environment, self.leader, RecordingLog(), rate)
+        run(self.listener.start(ADDRESS))
         self.failures: list[dict[str, Any]] = []
         self.loop: Any = VirtualLoop(self.world.call_later, self.world.monotonic, self.failures.append)
         around: Any = SimpleNamespace(network=self.network, loop=self.loop)
@@ -159,7 +159,7 @@ def test_bursts_of_a_client_stay_within_the_rate_and_one_connection() -> None:
     assert len(setup.leader.writes_s) == 603
     assert setup.passed_s < 603 / 20 + 2.0, "the client can use its whole rate"
     assert len(setup.leader.signs_s) <= 10 * setup.passed_s
-    assert setup.door.stats().accepted == 1, "the client never believed that its node was dead"
+    assert setup.listener.stats().accepted == 1, "the client never believed that its node was dead"
     setup.end()
 
 
@@ -185,7 +185,7 @@ def test_a_throttled_client_keeps_its_leases(what: str, count: int) -> None:
     setup.advance(9.0)
     assert not lost
     assert min(valid_s) > 1.0
-    assert setup.door.stats().accepted == 1
+    assert setup.listener.stats().accepted == 1
     assert succeeded(calls) < count
     check_rate(setup.leader.served_s, 20)
     setup.advance(20.0)
@@ -239,7 +239,7 @@ def test_even_the_smallest_rate_leaves_room_for_requests(rate: int) -> None:
     assert not lost
     assert len(setup.leader.served_s) >= 0.9 * rate * 20.0
     check_rate(setup.leader.served_s, rate)
-    assert setup.door.stats().accepted == 1
+    assert setup.listener.stats().accepted == 1
     setup.advance(30.0)
     assert holder.done()
     assert succeeded(calls) >= 0.8 * rate * 20.0

@@ -40,7 +40,7 @@ def test_a_reader_cannot_expire_a_key_with_a_time_of_its_own(node: Node) -> None
 
 
 def test_a_native_counter_cannot_take_the_place_of_a_key(node: Node) -> None:
-    """Such a record would make SCAN and the chores fail for all clients."""
+    """Such a record would make SCAN and the cleanup fail for all clients."""
     assert node.do(Add(b"redis/1/a", 1)).code == "access_denied"
 
 

@@ -156,7 +156,7 @@ class Lone:
             emit=self._emit,
             members_changed=lambda: None,
         )
-        # It has been running for long enough that loyalty after a start is over.
+        # It has been running for long enough that leader stickiness after a start is over.
         started_at = self.clock.now_s - 10 * ELECTION_MAX_S
         self.elections = Elections(Draws(), ELECTION_MIN_S, ELECTION_MAX_S, started_at)
         self.guard = Guard(name, self.engine, self.wal, self.elections)

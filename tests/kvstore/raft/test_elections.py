@@ -37,24 +37,24 @@ def test_a_message_of_the_leader_postpones_elections() -> None:
     assert one.count_pre_vote(7, "a") == set()
 
 
-def test_loyalty_lasts_the_minimum_election_timeout() -> None:
+def test_leader_stickiness_lasts_the_minimum_election_timeout() -> None:
     one = elections()
     one.heard_leader(110.0)
-    assert one.loyal(110.499)
-    assert not one.loyal(110.5)
+    assert one.sticks_to_leader(110.499)
+    assert not one.sticks_to_leader(110.5)
 
 
-def test_a_node_is_also_loyal_after_its_start() -> None:
+def test_a_node_also_refuses_votes_after_its_start() -> None:
     one = elections()
-    assert one.loyal(100.499)
-    assert not one.loyal(100.5)
+    assert one.sticks_to_leader(100.499)
+    assert not one.sticks_to_leader(100.5)
 
 
-def test_loyalty_ends_when_the_connection_to_the_leader_breaks() -> None:
+def test_leader_stickiness_ends_when_the_connection_to_the_leader_breaks() -> None:
     one = elections()
     one.heard_leader(110.0)
     one.lost_leader(110.1)
-    assert not one.loyal(110.1)
+    assert not one.sticks_to_leader(110.1)
     assert 110.1 < one.deadline <= 110.1 + 0.25
 
 

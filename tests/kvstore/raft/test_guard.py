@@ -94,9 +94,9 @@ def test_a_lower_term_leader_is_told_the_term() -> None:
 def test_a_leader_of_a_lower_term_does_not_count_as_living() -> None:
     pure = Pure()
     pure.guard.receive("a", append(4, (5, 1)), NOW)
-    assert not pure.elections.loyal(NOW)
+    assert not pure.elections.sticks_to_leader(NOW)
     pure.guard.receive("a", append(5, (5, 1)), NOW)
-    assert pure.elections.loyal(NOW)
+    assert pure.elections.sticks_to_leader(NOW)
 
 
 # --- appends: without a real log --------------------------------------------------------------------------------------
@@ -470,7 +470,7 @@ def test_the_engine_commits_nothing_by_a_snapshot_message_of_its_own() -> None:
 def test_a_probe_is_acknowledged_in_its_own_term() -> None:
     pure = Pure()
     assert pure.guard.receive("a", ReadProbe(5, 3), NOW) == [Send("a", ReadAck(5, 3))]
-    assert pure.elections.loyal(NOW)
+    assert pure.elections.sticks_to_leader(NOW)
 
 
 def test_a_probe_of_a_higher_term_is_acknowledged_after_the_term_is_adopted() -> None:

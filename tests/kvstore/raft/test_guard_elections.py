@@ -1,4 +1,4 @@
-"""The guard's rules on elections: votes, pre-votes, loyalty, hand-overs, removed members."""
+"""The guard's rules on elections: votes, pre-votes, leader stickiness, hand-overs, removed members."""
 
 from __future__ import annotations
 
@@ -107,11 +107,11 @@ def test_a_node_that_hears_a_living_leader_grants_no_vote_and_keeps_its_term() -
     pure = Pure()
     pure.guard.receive("a", append(5, (5, 1)), NOW)
     assert pure.guard.receive("c", RequestVote(9, 99, 5), NOW + 0.9 * ELECTION_MIN_S) == []
-    assert pure.guard.dropped["vote_refused_loyal"] == 1
+    assert pure.guard.dropped["vote_refused_for_the_leader"] == 1
     assert len(pure.guard.receive("c", RequestVote(9, 99, 5), NOW + 1.1 * ELECTION_MIN_S)) == 1
 
 
-def test_a_read_probe_also_makes_a_node_loyal() -> None:
+def test_a_read_probe_also_makes_a_node_stick_to_its_leader() -> None:
     pure = Pure()
     pure.guard.receive("a", ReadProbe(5, 1), NOW)
     assert pure.guard.receive("c", RequestVote(9, 99, 5), NOW) == []
@@ -124,13 +124,13 @@ def test_a_leader_grants_no_vote() -> None:
 
 
 def test_a_node_that_has_just_started_grants_no_vote() -> None:
-    """Just before it went down, it may have promised to be loyal."""
+    """Just before it went down, it may have promised to stick to its leader."""
     pure = Pure()
     assert pure.guard.receive("c", RequestVote(9, 99, 5), 0.9 * ELECTION_MIN_S) == []
     assert len(pure.guard.receive("c", RequestVote(9, 99, 5), 1.1 * ELECTION_MIN_S)) == 1
 
 
-def test_a_vote_that_the_leader_itself_asked_for_is_granted_in_spite_of_loyalty() -> None:
+def test_a_vote_that_the_leader_itself_asked_for_is_granted_in_spite_of_leader_stickiness() -> None:
     pure = Pure()
     pure.guard.receive("a", append(5, (5, 1)), NOW)
     (deliver,) = pure.guard.receive("c", RequestVote(6, 99, 5, transfer=True), NOW)

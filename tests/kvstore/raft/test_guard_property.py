@@ -103,7 +103,7 @@ class World:
                 voter.term, voter.is_leader = term, False
                 votes += voter.position <= candidate.position
         if self.chance.random() < 0.5:
-            self.lone.clock.now_s += 2 * ELECTION_MAX_S  # its loyalty is over
+            self.lone.clock.now_s += 2 * ELECTION_MAX_S  # its leader stickiness is over
             last_term, last_index = candidate.position
             replies = self.lone.receive(candidate.name, RequestVote(term, last_index, last_term))
             votes += VoteReply(term) in replies

@@ -12,7 +12,7 @@ from kvstore.cli import cluster as commands
 from kvstore.protocol.model import Member, NodeStatus
 from kvstore.raft.lag import BEHIND_MAX, BEHIND_MAX_S, Lag
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadAck, ReadProbe
-from kvstore.server.http import HttpDoor
+from kvstore.server.http import HttpListener
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import data
 
@@ -54,9 +54,9 @@ def test_a_node_that_is_behind_is_not_ready() -> None:
         def status(self) -> NodeStatus:
             return replace(AT_SIX, behind="it is 15001 entries behind")
 
-    door = HttpDoor.__new__(HttpDoor)
-    door._node = cast(Any, Node())
-    assert door.why_not_ready() == "it is 15001 entries behind"
+    listener = HttpListener.__new__(HttpListener)
+    listener._node = cast(Any, Node())
+    assert listener.why_not_ready() == "it is 15001 entries behind"
 
 
 class Nodes:

@@ -211,7 +211,7 @@ def test_two_nodes_that_cannot_reach_the_third_go_on_without_it() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.lead("a")
-    cluster.network.cut("a", "b")  # c reaches both, and is loyal to a
+    cluster.network.cut("a", "b")  # c reaches both, and sticks to a
     cluster.time.advance(10.0)
     assert cluster.leader is cluster.nodes["a"]
     answer = cluster.propose(cluster.nodes["a"], "x")

@@ -264,7 +264,7 @@ def test_records_of_others_do_not_stop_a_node(junk: bytes) -> None:
 
 
 def test_a_key_that_others_have_deleted_leaves_nothing_to_do() -> None:
-    """The chores came back for its time again and again, and each time wrote to the log."""
+    """The cleanup came back for its time again and again, and each time wrote to the log."""
     node = Node()
     node.run(block("SET a 1 PX 10"))
     node.apply(model.Delete(ROOT + b"0/a"))

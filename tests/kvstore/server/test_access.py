@@ -36,8 +36,8 @@ class Served:
 
     @property
     def address(self) -> str:
-        assert self.node.door is not None
-        return self.node.door.address
+        assert self.node.listener is not None
+        return self.node.listener.address
 
     def client(self, name: str = "", secret: str = SECRET) -> Client:
         credentials = Credentials(name, secret) if name else None
@@ -97,8 +97,8 @@ async def test_a_wrong_secret_is_refused_counted_and_not_logged(tmp_path: Path) 
                 with pytest.raises(Refused) as caught:
                     await client.get(b"a")
                 assert str(caught.value).count("unauthenticated") == 1
-        assert cluster.node.door is not None
-        assert dict(cluster.node.door.stats().junk)["unauthenticated"] >= 2
+        assert cluster.node.listener is not None
+        assert dict(cluster.node.listener.stats().junk)["unauthenticated"] >= 2
         assert "hush" not in repr(cluster.log.events)
 
 
@@ -202,13 +202,13 @@ async def test_a_client_takes_up_the_new_secret_in_its_file(tmp_path: Path, monk
     file.touch(0o600)
     file.write_text(f"ops:{SECRET}")
     async with served(tmp_path, admin_key=ALL) as cluster:
-        door = cluster.node.door
-        assert door is not None
+        listener = cluster.node.listener
+        assert listener is not None
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={file}", timeout_s=PATIENCE_S) as kv:
             secret = await kv.access_rotate("ops", overlap_s=3600)
-            before = door.accepted
+            before = listener.accepted
             file.write_text(secret)
-            await until(lambda: not door.stats().connections or door.accepted > before)
+            await until(lambda: not listener.stats().connections or listener.accepted > before)
             file.write_text("half writ")  # the last good one stays
             await kv.access_end_secret("ops", (await kv.access_list())[0].secrets[0].number)
             await kv.put(b"a", b"1")

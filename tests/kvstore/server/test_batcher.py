@@ -11,8 +11,8 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.server import batcher as batcher_module
 from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.batcher import Batcher
-from kvstore.server.chores import Chores
 from kvstore.server.log_clock import LogClock
+from kvstore.server.maintenance import Maintenance
 from tests.kvstore.server.fakes import (
     Answers,
     FakeMachine,
@@ -358,17 +358,19 @@ def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
 # --- regular work of the leader ---------------------------------------------------------------------------------------
 
 
-def chores_of(setup: Setup) -> tuple[Chores, RecordingLog]:
+def maintenance_of(setup: Setup) -> tuple[Maintenance, RecordingLog]:
     log = RecordingLog()
     keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", None)
-    chores = Chores(setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys)
-    chores.start()
-    return chores, log
+    maintenance = Maintenance(
+        setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys
+    )
+    maintenance.start()
+    return maintenance, log
 
 
 def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     setup = Setup()
-    chores, log = chores_of(setup)
+    maintenance, log = maintenance_of(setup)
     setup.raft.machine.expiry_from_ms = 1
     setup.raft.machine.compaction = 42
     setup.world.advance(5.5)
@@ -380,25 +382,25 @@ def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     setup.raft.machine.expiry_from_ms = 1
     setup.world.advance(1.0)
     assert setup.sizes() == [1]
-    chores.stop()
+    maintenance.stop()
     assert log.events == []
 
 
 def test_leases_that_did_not_fit_into_one_entry_end_in_the_next() -> None:
     setup = Setup()
     setup.raft.prompt = True
-    chores, _ = chores_of(setup)
+    maintenance, _ = maintenance_of(setup)
     setup.raft.machine.leases_due = 3
     setup.world.advance(1.1)
     assert setup.raft.machine.leases_due == 0
     requests = [item.request for batch in setup.raft.machine.batches for item in batch.items]
     assert requests == [model.ExpireLeases()] * 3
-    chores.stop()
+    maintenance.stop()
 
 
-def test_a_follower_does_no_chores_and_a_failed_chore_is_logged() -> None:
+def test_a_follower_does_no_maintenance_and_a_failed_task_is_logged() -> None:
     setup = Setup()
-    chores, log = chores_of(setup)
+    maintenance, log = maintenance_of(setup)
     setup.raft.machine.compaction = 42
     setup.raft.accepting = setup.raft.is_leader = False
     setup.world.advance(3.0)
@@ -407,10 +409,10 @@ def test_a_follower_does_no_chores_and_a_failed_chore_is_logged() -> None:
     setup.world.advance(1.0)
     _, done = setup.raft.proposed.pop()
     done(None, OutcomeUnknown("lost"))
-    assert log.names() == ["chore_failed"]
+    assert log.names() == ["maintenance_failed"]
     setup.world.advance(1.0)
     assert setup.sizes() == [1], "the leader tries again"
-    chores.stop()
+    maintenance.stop()
 
 
 def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -418,10 +420,10 @@ def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatc
     monkeypatch.setattr(versions, "VERSION", 3)
     monkeypatch.setattr(FakeMachine, "version", 2)
     monkeypatch.setattr(FakeStatus, "common_version", 0)
-    chores, _ = chores_of(setup)
+    maintenance, _ = maintenance_of(setup)
     setup.world.advance(2.0)
     assert setup.raft.proposed == [], "not all members were heard, or one of them does not know the version"
-    assert not chores.raises_version
+    assert not maintenance.raises_version
     monkeypatch.setattr(FakeStatus, "common_version", 4)
     setup.raft.is_leader = setup.raft.accepting = False
     setup.world.advance(2.0)
@@ -432,7 +434,7 @@ def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatc
     assert [item.request for item in codec.decode_batch(payload).items] == [model.RaiseVersion(3)]
     setup.world.advance(1.0)
     assert len(setup.raft.proposed) == 1, "one proposal at a time"
-    assert chores.raises_version
+    assert maintenance.raises_version
     monkeypatch.setattr(FakeMachine, "version", 3)
     done([codec.encode_result(model.DoneResult(0))], None)
-    assert not chores.raises_version
+    assert not maintenance.raises_version

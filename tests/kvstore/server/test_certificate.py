@@ -33,8 +33,8 @@ def serve(tmp_path: Path) -> Serve:
         raft = FakeRaft(prompt=True)
         node = node_of(tmp_path, raft, certificates=files, **options)
         await node.start()
-        assert node.door is not None
-        raft.members = (model.Member("n1", "127.0.0.1:1", node.door.address, "a", True),)
+        assert node.listener is not None
+        raft.members = (model.Member("n1", "127.0.0.1:1", node.listener.address, "a", True),)
         try:
             yield node
         finally:
@@ -44,10 +44,10 @@ def serve(tmp_path: Path) -> Serve:
 
 
 def client(node: ServerNode, files: CertificateFiles | None = None, server_name: str = "") -> kvstore.Client:
-    assert node.door is not None
+    assert node.listener is not None
     if files is None:
-        return kvstore.connect(node.door.address, timeout_s=PATIENCE_S)
-    url = f"kvstore://{node.door.address}?ca={files.ca}"
+        return kvstore.connect(node.listener.address, timeout_s=PATIENCE_S)
+    url = f"kvstore://{node.listener.address}?ca={files.ca}"
     if files.certificate:
         url += f"&certificate={files.certificate}"
     if server_name:
@@ -57,7 +57,7 @@ def client(node: ServerNode, files: CertificateFiles | None = None, server_name:
 
 def refused(node: ServerNode) -> set[str]:
     """Return the codes with which the node has refused connections."""
-    stats = node.door_stats()
+    stats = node.listener_stats()
     assert stats is not None
     return set(dict(stats.junk))
 
@@ -121,7 +121,7 @@ async def test_while_certificates_are_introduced_everybody_is_served(pki: Pki, s
             async with client(node, files) as kv:
                 await kv.get(b"a")
                 assert (await kv.status()).tls == "optional"
-                stats = node.door_stats()
+                stats = node.listener_stats()
                 assert stats is not None
                 assert stats.plain == (files is None)
 

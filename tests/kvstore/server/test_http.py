@@ -1,5 +1,5 @@
-"""The limits of the http door: the number of connections, and how long each may take. Uses loopback, and a fake node
-that only says whether it is alive."""
+"""The limits of the http listener: the number of connections, and how long each may take. Uses loopback, and a fake
+node that only says whether it is alive."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from kvstore.server import http as http_module
-from kvstore.server.http import HttpDoor
+from kvstore.server.http import HttpListener
 from kvstore.server.metrics import Observed
 from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
@@ -23,8 +23,8 @@ OK_BYTES = b"ok\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Door(HttpDoor):
-    """A door with clients, whose connections are closed after the test."""
+class Listener(HttpListener):
+    """A listener with clients, whose connections are closed after the test."""
 
     def __init__(self) -> None:
         super().__init__(system_environment(asyncio.get_running_loop()), cast(Observed, None), RecordingLog())
@@ -38,13 +38,13 @@ class Door(HttpDoor):
 
 
 @pytest_asyncio.fixture
-async def door() -> AsyncIterator[Door]:
-    door = Door()
-    await door.start("127.0.0.1:0")
-    yield door
-    await door.stop()
-    assert not door._connections
-    for writer in door.callers:
+async def listener() -> AsyncIterator[Listener]:
+    listener = Listener()
+    await listener.start("127.0.0.1:0")
+    yield listener
+    await listener.stop()
+    assert not listener._connections
+    for writer in listener.callers:
         writer.transport.abort()
     await asyncio.sleep(0)
 
@@ -67,7 +67,7 @@ async def livez(stream: Stream) -> bool:
 
 
 async def closed(stream: Stream) -> None:
-    """Wait until the door has closed it."""
+    """Wait until the listener has closed it."""
     async with asyncio.timeout(PATIENCE_S):
         try:
             while await stream[0].read(1024 * 1024):
@@ -77,10 +77,10 @@ async def closed(stream: Stream) -> None:
 
 
 async def test_a_connection_that_sends_no_request_in_time_is_closed(
-    door: Door, monkeypatch: pytest.MonkeyPatch
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "HEADERS_S", 0.3)
-    silent, slow, good = await door.call(), await door.call(), await door.call()
+    silent, slow, good = await listener.call(), await listener.call(), await listener.call()
     assert await livez(good)
 
     async def drip() -> None:
@@ -95,56 +95,62 @@ async def test_a_connection_that_sends_no_request_in_time_is_closed(
     assert await livez(good), "after an answer, a client may wait before it asks again"
 
 
-async def test_a_connection_with_a_slow_next_request_is_closed(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_with_a_slow_next_request_is_closed(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_module, "KEEP_ALIVE_S", 0.3)
-    idle, slow = await door.call(), await door.call()
+    idle, slow = await listener.call(), await listener.call()
     assert await livez(idle)
     assert await livez(slow)
     slow[1].write(b"GET /livez HTTP/1.1\r\n")
     await asyncio.gather(closed(idle), closed(slow))
 
 
-async def test_beyond_the_limit_the_quietest_connection_is_closed(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_beyond_the_limit_the_quietest_connection_is_closed(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_module, "CONNECTIONS_MAX", 3)
-    streams = [await door.call() for _ in range(3)]
+    streams = [await listener.call() for _ in range(3)]
     for stream in streams:
         assert await livez(stream)
     assert await livez(streams[0])
-    newest = await door.call()
+    newest = await listener.call()
     assert await livez(newest)
     await closed(streams[1])
-    assert len(door._connections) == 3
+    assert len(listener._connections) == 3
     for stream in (streams[0], streams[2], newest):
         assert await livez(stream)
     # A flood of connections is also limited, so health checks still get through.
     for _ in range(50):
-        await door.call()
-    assert await livez(await door.call())
-    assert len(door._connections) == 3
+        await listener.call()
+    assert await livez(await listener.call())
+    assert len(listener._connections) == 3
 
 
-async def test_a_connection_that_reads_no_answers_is_closed(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_that_reads_no_answers_is_closed(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_module, "STUCK_S", 0.3)
-    greedy, good = await door.call(), await door.call()
+    greedy, good = await listener.call(), await listener.call()
     greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
     greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
-        while len(door._connections) > 1:
+        while len(listener._connections) > 1:
             assert await livez(good)
             await asyncio.sleep(0.01)
     assert await livez(good)
 
 
-async def test_a_stop_ends_all_connections(door: Door) -> None:
-    silent, idle, greedy = await door.call(), await door.call(), await door.call()
+async def test_a_stop_ends_all_connections(listener: Listener) -> None:
+    silent, idle, greedy = await listener.call(), await listener.call(), await listener.call()
     assert await livez(idle)
     greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
     greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
-        while not any(connection.writing_paused for connection in door._connections):
+        while not any(connection.writing_paused for connection in listener._connections):
             await asyncio.sleep(0.01)
-        await door.stop()
-    assert not door._connections
+        await listener.stop()
+    assert not listener._connections
     greedy[1].transport.resume_reading()  # type: ignore[attr-defined]
     for stream in (silent, idle, greedy):
         await closed(stream)

@@ -1,4 +1,4 @@
-"""The native door on a simulated network in virtual time: greeting, junk, order, flow control, limits, closing."""
+"""The native listener on a simulated network in virtual time: greeting, junk, order, flow control, limits, closing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model
 from kvstore.server import native
-from kvstore.server.native import NativeDoor
+from kvstore.server.native import NativeListener
 from kvstore.server.replies import ClientConnection, Reply
 from kvstore.server.throttle import HELD_BYTES_MAX, HOLD_S
 from kvstore.shares import ADMINS
@@ -89,8 +89,8 @@ class Setup:
         self.network = FakeNetwork(self.world)
         self.log = RecordingLog()
         self.node = Node()
-        self.door = NativeDoor(virtual_environment(self.world, self.network.host("n1")), self.node, self.log)
-        run(self.door.start(ADDRESS))
+        self.listener = NativeListener(virtual_environment(self.world, self.network.host("n1")), self.node, self.log)
+        run(self.listener.start(ADDRESS))
 
     def connect(self, greet: bool = True, host: str = "client") -> Caller:
         caller = Caller()
@@ -108,7 +108,7 @@ class Setup:
         raise error
 
     def junk(self) -> dict[str, int]:
-        return dict(self.door.stats().junk)
+        return dict(self.listener.stats().junk)
 
 
 def write(request_id: int, value: bytes = b"v") -> codec.Write:
@@ -165,7 +165,7 @@ def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None
     setup.node.answer()
     setup.world.advance(0.1)
     assert [frame.id for frame in good.frames] == [1]
-    assert setup.door.stats().connections == 1
+    assert setup.listener.stats().connections == 1
 
 
 def test_a_client_that_comes_before_the_node_is_ready_has_sent_no_junk() -> None:
@@ -257,7 +257,7 @@ class Throttled(Setup):
 
     def __init__(self, rate: int) -> None:
         super().__init__()
-        self.door.rate = rate
+        self.listener.rate = rate
         self.ids: list[int] = []
         self.times_s: list[float] = []
 
@@ -285,7 +285,7 @@ def test_a_connection_never_exceeds_its_rate_even_in_bursts() -> None:
     assert 20 + 36 <= len(setup.ids) + 2 <= 20 + 39
     assert sum(at_s < setup.times_s[0] + 0.02 for at_s in setup.times_s) == 20
     assert max(b - a for a, b in itertools.pairwise(setup.times_s)) < 0.07, "the client gets answers all the time"
-    assert setup.door.stats().throttled == 1
+    assert setup.listener.stats().throttled == 1
     other.send(write(1))
     setup.serve(0.1)
     assert setup.ids.count(1) == 2, "each connection has its own rate"
@@ -304,7 +304,7 @@ def test_within_its_rate_nothing_waits() -> None:
         setup.world.advance(0.001)
         assert [frame.id for frame, _, _ in setup.node.asked] == [request_id]
         setup.node.answer()
-    assert setup.door.stats().throttled == 0
+    assert setup.listener.stats().throttled == 0
 
 
 def test_a_new_connection_does_not_get_around_the_rate() -> None:
@@ -346,7 +346,7 @@ def test_a_request_that_waited_too_long_is_refused_and_uses_no_turn() -> None:
     assert {frame.id for frame in failures} | set(setup.ids) == set(range(1, 202))
     assert {frame.code for frame in failures} == {"overloaded"}
     assert "20 requests a second" in failures[0].message
-    outcomes = {(kind, outcome): count for kind, outcome, count in setup.door.stats().answered}
+    outcomes = {(kind, outcome): count for kind, outcome, count in setup.listener.stats().answered}
     assert outcomes["write", "overloaded"] == 200 - served
     assert outcomes["read", "overloaded"] == 1
     caller.send(write(999))
@@ -395,13 +395,13 @@ def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypat
     caller.send(*(write(request_id) for request_id in range(1, 21)))
     setup.world.advance(0.5)
     assert len(setup.node.asked) == 5
-    assert setup.door.stats().throttled == 0, "the rate is not what delays it"
-    setup.door.press(True)
+    assert setup.listener.stats().throttled == 0, "the rate is not what delays it"
+    setup.listener.press(True)
     for _ in range(5):
         setup.node.answer()
     setup.world.advance(0.5)
     assert setup.node.asked == []
-    setup.door.press(False)
+    setup.listener.press(False)
     setup.world.advance(0.001)
     assert len(setup.node.asked) == 5, "at once"
     setup.node.answer()
@@ -425,18 +425,18 @@ def test_junk_after_throttled_requests_ends_the_connection() -> None:
         assert len(setup.ids) <= 9
 
 
-def test_a_stopping_door_refuses_throttled_requests() -> None:
+def test_a_stopping_listener_refuses_throttled_requests() -> None:
     setup = Throttled(20)
     caller = setup.connect()
     caller.send(*(write(request_id) for request_id in range(1, 101)))
     setup.serve(0.5)
-    setup.door.stop_accepting()
+    setup.listener.stop_accepting()
     setup.world.advance(0.1)
     told = [frame for frame in caller.frames if isinstance(frame, codec.Failure)]
     assert {frame.code for frame in told} == {"shutting_down"}
     assert len(told) + len(setup.ids) == 100
     empty: list[bool] = []
-    setup.door.close(lambda: empty.append(True))
+    setup.listener.close(lambda: empty.append(True))
     setup.world.advance(1.0)
     assert empty == [True]
 
@@ -463,12 +463,12 @@ def test_with_too_many_bytes_in_flight_the_socket_is_not_read() -> None:
 def test_under_pressure_no_socket_is_read() -> None:
     setup = Setup()
     first, second = setup.connect(), setup.connect()
-    setup.door.press(True)
+    setup.listener.press(True)
     first.send(write(1))
     second.send(write(2))
     setup.world.advance(1.0)
     assert setup.node.asked == []
-    setup.door.press(False)
+    setup.listener.press(False)
     setup.world.advance(1.0)
     assert [frame.id for frame, _, _ in setup.node.asked] == [1, 2]
 
@@ -531,8 +531,8 @@ def test_a_client_that_leaves_too_much_unread_is_closed() -> None:
         setup.node.answer(result=LARGE)
         setup.world.advance(0.001)
     setup.world.advance(0.1)
-    assert setup.door.stats().closed_slow == 1
-    assert setup.door.stats().connections == 1
+    assert setup.listener.stats().closed_slow == 1
+    assert setup.listener.stats().connections == 1
     assert "slow_connection_closed" in setup.log.names()
     assert not other.lost
 
@@ -546,9 +546,9 @@ def test_only_a_client_that_reads_nothing_for_long_is_closed() -> None:
     for _ in range(3):
         setup.node.answer(result=LARGE)
     setup.world.advance(native.STUCK_S - 5)
-    assert setup.door.stats().closed_slow == 0
+    assert setup.listener.stats().closed_slow == 0
     setup.world.advance(10)
-    assert setup.door.stats().closed_slow == 1
+    assert setup.listener.stats().closed_slow == 1
 
 
 def test_a_client_that_goes_away_leaves_nothing_behind() -> None:
@@ -558,7 +558,7 @@ def test_a_client_that_goes_away_leaves_nothing_behind() -> None:
     setup.world.advance(0.1)
     caller.transport.abort()
     setup.world.advance(0.1)
-    assert setup.door.stats().connections == 0
+    assert setup.listener.stats().connections == 0
     setup.node.answer()
     setup.world.advance(1.0)
 
@@ -571,7 +571,7 @@ def test_connections_beyond_the_limit_get_an_error_and_are_closed(monkeypatch: p
     third = setup.connect(greet=False)
     assert third.failure().code == "overloaded"
     assert third.lost
-    assert setup.door.stats().refused_full == 1
+    assert setup.listener.stats().refused_full == 1
 
 
 def test_connections_without_a_greeting_make_room_for_clients(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -586,7 +586,7 @@ def test_connections_without_a_greeting_make_room_for_clients(monkeypatch: pytes
     setup.world.advance(0.1)
     assert all(caller.lost for caller in idle)
     assert not any(caller.lost for caller in (first, second, third))
-    assert setup.door.stats().connections == 3
+    assert setup.listener.stats().connections == 3
 
 
 def test_closing_sends_all_answers_and_then_ends_every_connection() -> None:
@@ -594,13 +594,13 @@ def test_closing_sends_all_answers_and_then_ends_every_connection() -> None:
     caller, idle = setup.connect(), setup.connect()
     caller.send(write(1))
     setup.world.advance(0.1)
-    setup.door.stop_accepting()
+    setup.listener.stop_accepting()
     caller.send(write(2))
     setup.world.advance(0.1)
     assert len(setup.node.asked) == 1, "nothing more is read"
     setup.node.answer()
     empty: list[bool] = []
-    setup.door.close(lambda: empty.append(True))
+    setup.listener.close(lambda: empty.append(True))
     setup.world.advance(0.5)
     assert [frame.id for frame in caller.frames] == [1]
     assert caller.lost
@@ -617,8 +617,8 @@ def test_closing_does_not_wait_for_ever_for_a_client_that_does_not_read() -> Non
     setup.node.answer(result=LARGE)
     setup.node.answer(result=LARGE)
     empty: list[bool] = []
-    setup.door.stop_accepting()
-    setup.door.close(lambda: empty.append(True))
+    setup.listener.stop_accepting()
+    setup.listener.close(lambda: empty.append(True))
     setup.world.advance(0.5)
     assert empty == []
     setup.world.advance(1.0)
@@ -628,7 +628,7 @@ def test_closing_does_not_wait_for_ever_for_a_client_that_does_not_read() -> Non
 def test_a_client_may_ask_for_a_sign_of_life_while_the_node_finds_out_who_it_is() -> None:
     setup = Setup()
     replies: list[Reply] = []
-    setup.door.handle = lambda frame, reply, connection=None: replies.append(reply)
+    setup.listener.handle = lambda frame, reply, connection=None: replies.append(reply)
     caller = setup.connect(greet=False)
     caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
     setup.world.advance(0.1)
@@ -644,8 +644,8 @@ def test_thousands_of_frames_in_one_read_take_several_turns(monkeypatch: pytest.
     setup = Setup()
     callers = [setup.connect() for _ in range(3)]
     before_turns: list[int] = []
-    next_turn = setup.door._next_turn
-    monkeypatch.setattr(setup.door, "_next_turn", lambda: (before_turns.append(len(setup.node.asked)), next_turn()))
+    next_turn = setup.listener._next_turn
+    monkeypatch.setattr(setup.listener, "_next_turn", lambda: (before_turns.append(len(setup.node.asked)), next_turn()))
     for caller in callers:
         caller.send(*[codec.StatusRequest(number) for number in range(1, 3001)])
     setup.world.advance(1.0)

@@ -1,4 +1,4 @@
-"""`ServerNode`: the entry point of all doors, reads, identity, start and stop, with a fake consensus."""
+"""`ServerNode`: the entry point of all listeners, reads, identity, start and stop, with a fake consensus."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.birth import born_id, founding_id
 from kvstore.raft.node import RaftNode
 from kvstore.server import reads as reads_module
-from kvstore.server.chores import Chores
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
-from kvstore.server.native import NativeDoor
+from kvstore.server.maintenance import Maintenance
+from kvstore.server.native import NativeListener
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import Reads, Waiting
 from kvstore.system.env import Environment, Log, SystemFiles, system_environment
@@ -191,7 +191,7 @@ async def test_a_new_member_must_understand_the_version_of_the_log(
         assert isinstance(answer, codec.Failure)
         assert answer.code == "membership_busy"
     raft.term = 1
-    monkeypatch.setattr(Chores, "raises_version", True)
+    monkeypatch.setattr(Maintenance, "raises_version", True)
     for frame in (add, codec.MemberPromote(9, "n4")):
         answer = await ask(node, frame)
         assert isinstance(answer, codec.Failure)
@@ -217,8 +217,8 @@ async def test_a_stopping_leader_hands_over_and_answers_pending_requests(tmp_pat
     raft = FakeRaft()
     node = node_of(tmp_path, raft)
     await node.start()
-    assert node.door is not None
-    host, port = node.door.address.rsplit(":", 1)
+    assert node.listener is not None
+    host, port = node.listener.address.rsplit(":", 1)
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(codec.encode_frame(codec.Hello(1, 1)) + codec.encode_frame(write(model.Put(b"k", b"v"))))
     await until(lambda: raft.proposed)
@@ -237,7 +237,7 @@ async def test_a_stopping_leader_hands_over_and_answers_pending_requests(tmp_pat
     await second.stop()
 
 
-async def test_a_node_that_stops_is_not_ready_while_its_door_refuses(tmp_path: Path) -> None:
+async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_path: Path) -> None:
     raft = FakeRaft()
     node = node_of(tmp_path, raft, http_listen="127.0.0.1:0")
     await node.start()
@@ -283,8 +283,8 @@ async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -
     raft = FakeRaft()
     node = node_of(tmp_path, raft)
     await node.start()
-    assert node.door is not None
-    taken = node.door.address
+    assert node.listener is not None
+    taken = node.listener.address
     cases: list[tuple[dict[str, object], str]] = [
         ({}, "data_dir_in_use"),
         ({"data_dir": str(tmp_path / "other"), "client_listen": taken}, "address_in_use"),
@@ -318,10 +318,10 @@ async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -
 async def test_a_first_start_that_failed_leaves_a_directory_that_a_corrected_one_accepts(tmp_path: Path) -> None:
     holder = node_of(tmp_path, FakeRaft(), data_dir=str(tmp_path / "holder"))
     await holder.start()
-    assert holder.door is not None
+    assert holder.listener is not None
     first = FakeRaft()
     with pytest.raises(StartupError) as refused:
-        await node_of(tmp_path, first, client_listen=holder.door.address).start()
+        await node_of(tmp_path, first, client_listen=holder.listener.address).start()
     assert refused.value.code == "address_in_use"
     assert not first.running
     assert not (tmp_path / "n1" / "META").exists()
@@ -343,21 +343,21 @@ async def test_a_directory_that_cannot_be_claimed_leaves_nothing_open(
 
     raft, address = FakeRaft(), ""
     node = node_of(tmp_path, raft)
-    start = NativeDoor.start
+    start = NativeListener.start
 
-    async def start_and_tell(door: NativeDoor, wanted: str) -> None:
+    async def start_and_tell(listener: NativeListener, wanted: str) -> None:
         nonlocal address
-        await start(door, wanted)
-        address = door.address
+        await start(listener, wanted)
+        address = listener.address
 
     with monkeypatch.context() as patched:
         patched.setattr(SystemFiles, "replace", full)
-        patched.setattr(NativeDoor, "start", start_and_tell)
+        patched.setattr(NativeListener, "start", start_and_tell)
         with pytest.raises(StartupError) as refused:
             await node.start()
     assert "META" in refused.value.message
     assert not raft.running
-    assert node.door is None
+    assert node.listener is None
     answer = await ask(node, read(b"k"))
     assert isinstance(answer, codec.Failure)
     assert answer.code == "unavailable"

@@ -108,9 +108,9 @@ class Cluster:
 
     def writes_at(self, name: str) -> int:
         """Return how many writes this node has answered to its own clients."""
-        door = self.nodes[name].door
-        assert door is not None
-        return sum(count for (kind, _), count in door.answered.items() if kind == "write")
+        listener = self.nodes[name].listener
+        assert listener is not None
+        return sum(count for (kind, _), count in listener.answered.items() if kind == "write")
 
 
 @contextmanager
@@ -216,13 +216,13 @@ def test_without_a_leader_requests_wait_and_are_not_passed_on(cluster: Cluster) 
     cluster.network.cut("n2", "n1")
     cluster.network.cut("n2", "n3")
     cluster.time.advance(2.0)
-    door = cluster.nodes["n2"].door
-    assert door is not None
-    before = door.requests
+    listener = cluster.nodes["n2"].listener
+    assert listener is not None
+    before = listener.requests
     with pytest.raises(Unavailable) as caught:
         cluster.do(kv.put(b"a", b"2", timeout=3.0))
     assert caught.value.code == "no_leader"
-    assert door.requests - before < 50, "about ten questions a second, and no copies of the write"
+    assert listener.requests - before < 50, "about ten questions a second, and no copies of the write"
     cluster.network.heal()
     for other in ("n1", "n3"):
         cluster.network.cut("c1", other)
@@ -360,8 +360,8 @@ def test_a_leader_of_an_older_version_is_asked_seldom(cluster: Cluster) -> None:
     with pytest.raises(Unavailable):
         cluster.do(kv.put(b"a", b"1", timeout=5.0))
     assert 0 < leader.refused["unknown_request"] <= 6
-    assert node.door is not None
-    assert node.door.answered["relayed", "unavailable"] <= 12
+    assert node.listener is not None
+    assert node.listener.answered["relayed", "unavailable"] <= 12
     leader._stream_acceptors[Purpose.RELAY] = accept
     cluster.do(kv.put(b"a", b"1"))
 
@@ -392,8 +392,8 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
         most = max(most, node.queues()["relayed"])
     writing.result()
     assert most == 3
-    assert node.door is not None
-    assert node.door.answered["relayed", "overloaded"] > 0
+    assert node.listener is not None
+    assert node.listener.answered["relayed", "overloaded"] > 0
     assert node._relay._upstreams
     cluster.do(kv.close())  # otherwise it renews its session now and then
     cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_LOOKS * relay_module.LOOK_S)

@@ -138,7 +138,7 @@ def test_the_requests_that_count_as_signs_of_life() -> None:
 
 
 def test_the_limits_fit_those_of_our_client() -> None:
-    """The door reads everything that our client may send, so it also reads the signs of life. The client hears of a
+    """The listener reads everything that our client may send, so it also reads the signs of life. The client hears of a
     refusal before it gives up."""
     from kvstore import Client
     from kvstore.client.call import READS_MAX

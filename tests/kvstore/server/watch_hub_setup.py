@@ -72,7 +72,7 @@ class Asker:
 
 
 class SlowAsker(Asker):
-    """A connection with a door in front of it. It is congested beyond 1 MiB, and closed beyond
+    """A connection with a listener in front of it. It is congested beyond 1 MiB, and closed beyond
     `native.UNREAD_BYTES_MAX`."""
 
     def __init__(self) -> None:

@@ -242,8 +242,8 @@ async def test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_ren
     ):
         ca.write_bytes(new_authority(key=own.authority.key).certificate)
         await ends(guest)
-        assert cluster.node.door is not None
-        await until(lambda: cluster.node.door.stats().connections == 1)
+        assert cluster.node.listener is not None
+        await until(lambda: cluster.node.listener.stats().connections == 1)
 
 
 async def test_a_client_leaves_a_node_whose_ca_it_trusts_no_more(tmp_path: Path, own: Pki) -> None:
@@ -251,7 +251,7 @@ async def test_a_client_leaves_a_node_whose_ca_it_trusts_no_more(tmp_path: Path,
     async with node(tmp_path, own.files("n1")) as cluster, client(cluster.node, own.files("shop", "mine")) as kv:
         await kv.get(b"a")
         shutil.copy(own.path / "stranger.pem", own.path / "mine.pem")
-        await until(lambda: cluster.node.door.stats().connections == 0)
+        await until(lambda: cluster.node.listener.stats().connections == 0)
 
 
 @pytest.mark.parametrize("short", ["shop", "ca"])

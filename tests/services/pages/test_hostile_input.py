@@ -213,10 +213,10 @@ def runner_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
 async def node_port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """The HTTP port of a node, without the node."""
     monkeypatch.setattr(node_http, "registry_of", lambda _node: None)
-    door = node_http.HttpDoor(system_environment(asyncio.get_running_loop()), cast(Any, None), RecordingLog())
-    await door.start("127.0.0.1:0")
-    yield int(door.address.rpartition(":")[2])
-    await door.stop()
+    listener = node_http.HttpListener(system_environment(asyncio.get_running_loop()), cast(Any, None), RecordingLog())
+    await listener.start("127.0.0.1:0")
+    yield int(listener.address.rpartition(":")[2])
+    await listener.stop()
 
 
 async def test_no_request_gets_an_internal_error(pages: Pages, node_port: int, request: pytest.FixtureRequest) -> None:

@@ -1,7 +1,7 @@
 """Checks how a node behaves towards the others. These rules keep a healthy cluster undisturbed.
 
-- **loyalty**: a node that heard from a living leader within the minimum election timeout grants no vote and no
-  pre-vote. The exception is a candidate that the leader itself asked to take over;
+- **leader stickiness**: a node that heard from a living leader within the minimum election timeout grants no vote and
+  no pre-vote. The exception is a candidate that the leader itself asked to take over;
 - **pre-vote**: a node raises the term only if a majority of the voters granted its pre-vote, or
   the leader asked for it;
 - **deaf leader**: a leader steps down if it hears no majority of the voters for an election timeout;
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from tests.simulation.checks.process import Watch
 
 RULES = {
-    "loyalty": "a node that hears a living leader grants no vote and no pre-vote, except in a hand-over",
+    "leader stickiness": "a node that hears a living leader grants no vote and no pre-vote, except in a hand-over",
     "pre-vote": "a node raises the term only after a majority granted its pre-vote, or when the leader asked for it",
     "deaf leader": "a leader steps down if it hears no majority for an election timeout",
     "appends in order": (
@@ -192,7 +192,7 @@ class Conduct:
         since_s = now - self._heard_leader_at
         if since_s < self._min_s:
             message = f"{self._watch.name} considers {what} for {candidate} in term {term}, but heard the leader"
-            raise Broken("loyalty", f"{message} {self._leader} {since_s:.3f} s ago")
+            raise Broken("leader stickiness", f"{message} {self._leader} {since_s:.3f} s ago")
 
     def _asks_for_votes(self, m: RequestVote) -> None:
         name = self._watch.name

@@ -6,7 +6,7 @@
     the engine     tick, deliver, deliver_ack, adopt_term      leadership and commit, after each of its steps
     the transport  send                                        what is promised to others, and whether the disk has it
     the machine    apply, restore, checkpoint                  what becomes state
-    the node       propose_entry, read_index, _build_engine    what doors are told
+    the node       propose_entry, read_index, _build_engine    what listeners are told
 
 So the checks also see a state that lasts only for a moment within one callback, and a callback that changes nothing
 costs nothing. A violation must not be raised inside the product, which would take it for a bug of its own and stop the

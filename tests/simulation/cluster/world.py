@@ -44,7 +44,7 @@ from tests.checkers.history import History
 from tests.checkers.history import Outcome as Answered
 from tests.checkers.verdict import CheckBudgetExceeded, Inconsistent
 from tests.fakes.network import FakeNetwork, VirtualTime
-from tests.simulation.checks.exam import examine
+from tests.simulation.checks.final_hand_over import check_final_hand_over
 from tests.simulation.checks.rules import Checks
 from tests.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.simulation.cluster.loop import VirtualLoop
@@ -174,8 +174,8 @@ class World:
         # Some runs have patient clients: their session may expire while they still retry a call.
         self.call_timeout_s = chance.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
         self.is_over = False  # clients and faults stop
-        # Numbers of elections when the nemesis began and when it ended. The first election and those of the exam are
-        # not counted as caused by faults.
+        # Numbers of elections when the nemesis began and when it ended. The first election and those of the last check
+        # are not counted as caused by faults.
         self._elections_before = 0
         self._elections_until: int | None = None
         self.machines: dict[str, Machine] = {}
@@ -328,7 +328,7 @@ class World:
             await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_S)
         except KvError as error:
             self.violation("liveness", f"no write within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
-        await examine(self, Random(self.chance.getrandbits(64)))
+        await check_final_hand_over(self, Random(self.chance.getrandbits(64)))
 
     async def _next_repair(self) -> tuple[str, str] | None:
         """Return the next repair as (operation, name), or None if the members are exactly the present machines."""

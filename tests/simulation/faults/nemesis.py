@@ -804,10 +804,10 @@ class Nemesis:
 
     def _listen_for_requests(self, machine: Machine) -> None:
         assert machine.node is not None
-        door: Any = machine.node.door
-        if door is None:
+        listener: Any = machine.node.listener
+        if listener is None:
             return
-        handle, kept = door.handle, self._requests
+        handle, kept = listener.handle, self._requests
 
         def handling(frame: codec.ClientFrame, reply: Callable[[codec.ServerFrame], None], *rest: Any) -> None:
             def answered(answer: codec.ServerFrame) -> None:
@@ -823,7 +823,7 @@ class Nemesis:
             else:
                 handle(frame, reply, *rest)
 
-        door.handle = handling
+        listener.handle = handling
 
     # --- a deposed leader ---------------------------------------------------------------------------------------------
 

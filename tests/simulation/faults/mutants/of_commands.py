@@ -50,7 +50,7 @@ def expired_keys_come_back(patches: Patches) -> None:
 
 @mutant("X18g")
 def keys_that_expire_sooner_are_forgotten(patches: Patches) -> None:
-    """If a key gets a shorter time to live, the chores still look at it only when the longer one is over."""
+    """If a key gets a shorter time to live, the cleanup still looks at it only when the longer one is over."""
     patches.rewrite(Database, "save", (" or key.deadline_ms < key.looked_at_ms", ""))
 
 

@@ -37,15 +37,19 @@ def no_pre_vote(patches: Patches) -> None:
 
 
 @mutant("G5d")
-def no_loyalty(patches: Patches) -> None:
+def no_leader_stickiness(patches: Patches) -> None:
     """A node grants votes and pre-votes although it hears from a living leader."""
-    patches.replace(Elections, "loyal", lambda _self, _now: False)
+    patches.replace(Elections, "sticks_to_leader", lambda _self, _now: False)
 
 
 @mutant("G5f")
-def voters_stay_loyal_in_a_hand_over(patches: Patches) -> None:
-    """Voters stay loyal to their leader even if the leader itself asked for the election."""
-    patches.rewrite(Guard, "_request_vote", ("if not m.transfer and self._loyal(now):", "if self._loyal(now):"))
+def voters_stick_to_the_leader_in_a_hand_over(patches: Patches) -> None:
+    """Voters stick to their leader even if the leader itself asked for the election."""
+    patches.rewrite(
+        Guard,
+        "_request_vote",
+        ("if not m.transfer and self._sticks_to_leader(now):", "if self._sticks_to_leader(now):"),
+    )
 
 
 # --- G6: leaders that should not lead ---------------------------------------------------------------------------------

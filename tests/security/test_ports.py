@@ -1,4 +1,5 @@
-"""Malformed input at every door: requests, messages of nodes, TLS, certificates, URLs. It harms nobody but its sender.
+"""Malformed input at every listener: requests, messages of nodes, TLS, certificates, URLs. It harms nobody but its
+sender.
 
 If a case fails, the last lines name its seed. `python -m tests.security requests --seed 123` tries it again.
 """

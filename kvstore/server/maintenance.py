@@ -3,7 +3,7 @@ raises the cluster's version when all members understand a newer one, and create
 has asked for one.
 
 Each of these is a log entry, so all nodes do the same at the same place. This module only decides when to propose it.
-The leader looks once a second, and proposes a chore only after the last one of its kind is done. While the cluster's
+The leader looks once a second, and proposes a task only after the last one of its kind is done. While the cluster's
 version is below that of this program, it looks ten times a second, so that a new cluster soon has the newest version.
 """
 
@@ -32,7 +32,7 @@ _EXPIRE_SESSIONS = Raw(codec.encode_request(model.ExpireSessions()))
 _EXPIRE_LEASES = Raw(codec.encode_request(model.ExpireLeases()))
 
 
-class Chores:
+class Maintenance:
     def __init__(
         self,
         env: Environment,
@@ -108,24 +108,24 @@ class Chores:
         if self._raft.accepting and self._machine().expiry_due(self._log_clock.now_ms()):
             self._begin("expiring sessions", _EXPIRE_SESSIONS, self._expire_sessions)
 
-    def _begin(self, chore: str, request: Raw, again: Callable[[], None] | None = None) -> None:
-        if chore in self._under_way:
+    def _begin(self, task: str, request: Raw, again: Callable[[], None] | None = None) -> None:
+        if task in self._under_way:
             return
-        self._under_way.add(chore)
+        self._under_way.add(task)
 
         def done(answer: codec.ServerFrame) -> None:
-            self._under_way.discard(chore)
-            self._note(chore, answer)
+            self._under_way.discard(task)
+            self._note(task, answer)
             if again is not None and isinstance(answer, codec.Answer) and self._countdown.runs:
                 self._env.scheduler.call_soon(again)
 
         self._batcher.submit(codec.Write(0, 0, 0, 0, request), done, NODE)
 
-    def _note(self, chore: str, answer: codec.ServerFrame) -> None:
-        """Log a failure, unless this node is stopping. The chore is tried again a second later if it is still due."""
+    def _note(self, task: str, answer: codec.ServerFrame) -> None:
+        """Log a failure, unless this node is stopping. The task is tried again a second later if it is still due."""
         if isinstance(answer, codec.Failure) and self._countdown.runs:
-            self._log.warning("chore_failed", chore=chore, code=answer.code, message=answer.message)
+            self._log.warning("maintenance_failed", task=task, code=answer.code, message=answer.message)
         elif isinstance(answer, codec.Answer):
             result = codec.decode_result(answer.result)
             if isinstance(result, model.ErrorResult):
-                self._log.error("chore_refused", chore=chore, code=result.code, message=result.message)
+                self._log.error("maintenance_refused", task=task, code=result.code, message=result.message)

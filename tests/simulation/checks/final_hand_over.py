@@ -1,6 +1,6 @@
-"""The exam at the end of a run: a healthy cluster must be able to hand leadership over.
+"""The last check of a run: a healthy cluster must be able to hand leadership over.
 
-During a run, faults make many hand-overs fail, and rightly so. In the exam nothing is broken, so a failure is the
+During a run, faults make many hand-overs fail, and rightly so. At the end nothing is broken, so a failure is the
 product's fault. The seed chooses one of these for each run:
 
 - **hand over under load** to every other voter in turn; each must take over quickly;
@@ -36,8 +36,8 @@ SLEEP_S, WRITTEN_S = 8.0, 4.5
 MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
 
 
-async def examine(world: World, chance: Random) -> None:
-    """Run the exam. Call it when everything is healed, every member is up, and the clients have stopped."""
+async def check_final_hand_over(world: World, chance: Random) -> None:
+    """Run the check. Call it when everything is healed, every member is up, and the clients have stopped."""
     leader = await _calm(world)
     others = [name for name in world.machines if name != leader.name]
     if not others:
@@ -93,11 +93,11 @@ async def _hand_over_to_each(world: World, names: list[str]) -> None:
 
     async def write(number: int) -> None:
         while not is_over:
-            await world.operator.client.put(b"exam/%d" % number, b"%f" % world.time.now_s, timeout=TAKEN_OVER_S)
+            await world.operator.client.put(b"last/%d" % number, b"%f" % world.time.now_s, timeout=TAKEN_OVER_S)
 
     writers = [world.loop.create_task(write(number)) for number in range(WRITERS)]
     for name in names:
-        world.story.tell("exam", "hand over under load", name=name)
+        world.story.tell("final", "hand over under load", name=name)
         await _hand_over(world, name)
     is_over = True
     await asyncio.wait(writers)
@@ -107,11 +107,11 @@ async def _hand_over_to_each(world: World, names: list[str]) -> None:
 
 
 async def _hand_over_to_a_lagging_node(world: World, name: str) -> None:
-    world.story.tell("exam", "hand over to a node that lags", name=name)
+    world.story.tell("final", "hand over to a node that lags", name=name)
     machine, put = world.machines[name], world.operator.client.put
     machine.kill()
     for _ in range(MISSED_ROUNDS):
-        writes = [put(b"exam/%d" % number, MISSED_VALUE, timeout=TAKEN_OVER_S) for number in range(WRITERS)]
+        writes = [put(b"last/%d" % number, MISSED_VALUE, timeout=TAKEN_OVER_S) for number in range(WRITERS)]
         for outcome in await asyncio.gather(*writes, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 world.violation(
@@ -122,7 +122,7 @@ async def _hand_over_to_a_lagging_node(world: World, name: str) -> None:
 
 
 async def _replace_while_away(world: World, absent: str, replaced: str) -> None:
-    world.story.tell("exam", "replacement while another node is down", name=absent, replaced=replaced)
+    world.story.tell("final", "replacement while another node is down", name=absent, replaced=replaced)
     sleeper = world.machines[absent]
     await _until_the_leader_hears(world, set(world.machines))
     sleeper.kill()
@@ -177,14 +177,14 @@ async def _hand_over(world: World, name: str, hears: set[str] | None = None) -> 
 
 
 async def _hand_over_to_a_sleeper(world: World, leader: Machine, name: str) -> None:
-    world.story.tell("exam", "hand over to a node that sleeps", name=name)
+    world.story.tell("final", "hand over to a node that sleeps", name=name)
     world.machines[name].block(SLEEP_S)
     try:
         await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
     except KvError as error:
-        world.story.tell("exam", "hand-over ended", code=error.code)
+        world.story.tell("final", "hand-over ended", code=error.code)
     try:
-        await world.operator.client.put(b"exam", b"%f" % world.time.now_s, timeout=WRITTEN_S)
+        await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITTEN_S)
     except KvError as error:
         message = (
             f"{leader.name} tried to hand over to {name}, which sleeps; {WRITTEN_S} s "
