@@ -46,7 +46,7 @@ def _with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str) -
         return endpoints
     from services.tools.rights import key_of
 
-    return url_with_key(endpoints, key_of(str(ctx.info_name)))
+    return url_with_key(endpoints, key_of(ctx.params.get("service") or str(ctx.info_name)))
 
 
 endpoints_option = click.option(
@@ -462,17 +462,19 @@ def access(endpoints: str, programs: tuple[str, ...], directory: Path | None, dr
 
 
 @main.command("rotate-master-key")
+@click.argument("service", type=click.Choice(["users", "orders"]), is_eager=True)
 @endpoints_option
-def rotate_master_key(endpoints: str) -> None:
-    """Protect personal data with a new master key.
+def rotate_master_key(service: str, endpoints: str) -> None:
+    """Protect the personal data of a service with a new master key.
 
-    No record has to be encrypted again, and running services go on. If you keep the key in CUSTOMER_MASTER_KEY or in a
+    No record has to be encrypted again, and running services go on. If you keep the key in a variable or in a
     key management service, first make a new key there.
     """
 
     from services.shared.customer_keys import rotate_master_key as rotate
+    from services.shared.store.owners import Service
 
-    print_done(uvloop.run(rotate(endpoints)))
+    print_done(uvloop.run(rotate(endpoints, Service(service))))
 
 
 @main.command("rotate-keys")

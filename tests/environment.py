@@ -6,7 +6,8 @@ from __future__ import annotations
 from typing import Final
 
 SECRETS: Final = {
-    "CUSTOMER_MASTER_KEY": "a-master-key-that-only-tests-have",
+    "USERS_MASTER_KEY": "a-master-key-that-only-tests-have",
+    "ORDERS_MASTER_KEY": "the-master-key-of-orders-in-tests",
     "KVSTORE_CLUSTER_FILE": "none",  # each test has another cluster, and all have the same working directory
     "SANDBOX_PSP_API_KEY": "sk_tests",
     "SANDBOX_PSP_WEBHOOK_SECRETS": "whsec_tests",

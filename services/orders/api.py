@@ -35,6 +35,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, read_keys, revision_of
 from services.shared.web.answers import json_response
@@ -69,10 +70,10 @@ def line_items(draft: Draft, lines: tuple[LineItemInput, ...]) -> tuple[LineItem
 class OrderEndpoints:
     def __init__(self, store: kvstore.Client, placement: OrderPlacement, orders: OrderStore, feed: EventFeed) -> None:
         self._store = store
-        self._personal = personal_data(store)
+        self._personal = personal_data(store, Service.ORDERS)
         self._placement = placement
         self._orders = orders
-        self._audit = AuditLog(store)
+        self._audit = AuditLog(store, Service.ORDERS)
         self._search = OrderSearch(store, self._audit)
         self._feed = feed
 

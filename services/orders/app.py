@@ -31,8 +31,9 @@ from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
-from services.shared.customer_keys import keys_checked
+from services.shared.customer_keys import beside, keep_unlocked, keys_checked
 from services.shared.store.idempotency import Idempotency
+from services.shared.store.owners import Service
 from services.shared.web.app import new_app
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Allowance, Limit
@@ -68,7 +69,7 @@ def create_app(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
         tokens,
-        Idempotency(store),
+        Idempotency(store, Service.ORDERS),
         limit,
         settings.allowance,
     )
@@ -84,8 +85,9 @@ def create_app(
     webhooks = WebhookEndpoints(store, settings.provider)
     api.add(webhooks, tag="Webhooks")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
-    api.add(WorkEndpoints(store), tag="Work of staff")
+    api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
     app = new_app(store, api, access_log)
-    app.cleanup_ctx.append(partial(keys_checked, store))
+    app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
+    app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(webhooks.running)
     return app

@@ -25,6 +25,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key, decode_order, order_key, user_orders_of
 from services.orders.staff.notes import forget_notes
 from services.shared.store.ids import ID_MAX, now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import read_values
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
@@ -46,7 +47,7 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     await _forget_carts(store, user_id)
     if some_left and not is_last:
-        await run.finish(success=[jobs.put(FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
+        await run.finish(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
     else:
         await run.finish()
 

@@ -47,6 +47,7 @@ from services.orders.payments.provider import (
 )
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
 from services.shared.store.ids import now_ms, order_number
+from services.shared.store.owners import Service
 from services.shared.web.tracing import traceparent
 from services.shared.work import jobs
 from services.shared.work.jobs import UNREADABLE, Again, Job, JobRun, Park
@@ -158,7 +159,7 @@ class OrderJobs:
                 # The provider sends a webhook only once, so ask until there is an answer. (The reconciliation needs no
                 # retry: it comes again anyway.)
                 again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
-                await run.finish(success=[jobs.put(PAYMENT_JOB, run.job.subject, due_ms=again_ms)])
+                await run.finish(success=[jobs.put(Service.ORDERS, PAYMENT_JOB, run.job.subject, due_ms=again_ms)])
                 return
             draft = Draft(found, now_ms())
             if charge is not None:

@@ -23,6 +23,7 @@ from services.orders.payments.loading import OpenProvider
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.shared.store.clocks import clock_compared, until_clock_is_right
 from services.shared.store.connecting import connect_service
+from services.shared.store.owners import Service
 from services.shared.web.app import operators_app
 from services.shared.web.connections import outgoing, raise_descriptor_limit
 from services.shared.web.in_flight import STATE
@@ -63,7 +64,7 @@ async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Li
         jobs = OrderJobs(store, open_provider(session))
         registry = CollectorRegistry()
         metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, INTERNAL})
-        worker = Worker(store, jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
+        worker = Worker(store, Service.ORDERS, jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
         app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))

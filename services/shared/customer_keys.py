@@ -1,4 +1,4 @@
-"""The keys of the shop, as processes and commands use them."""
+"""The keys of a service, as processes and commands use them."""
 
 from __future__ import annotations
 
@@ -13,23 +13,24 @@ from aiohttp import web
 import kvstore
 from services.shared.store.connecting import connect_service
 from services.shared.store.master_keys import add_master_key
-from services.shared.store.personal_data import personal_data
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import POLL_EVERY_S, personal_data
 
 _AGAIN_S: Final = 1.0
 
 log = structlog.get_logger("services")
 
 
-async def keys_checked(store: kvstore.Client, _: web.Application) -> AsyncIterator[None]:
+async def keys_checked(store: kvstore.Client, service: Service, _: web.Application) -> AsyncIterator[None]:
     """Check the master key before the service takes requests. If the store cannot be reached now, check it as soon as
     it can, and stop the process if the key is missing or wrong. Raises `kvstore.StartupError`."""
     try:
-        await personal_data(store).poll()
+        await personal_data(store, service).poll()
     except kvstore.StartupError:
         raise
     except kvstore.KvError as error:
         log.warning("cannot check the master key yet", code=error.code)
-        checking = asyncio.create_task(_check(store))
+        checking = asyncio.create_task(_check(store, service))
         yield
         checking.cancel()
     else:
@@ -56,10 +57,10 @@ def _log_failure(working: asyncio.Task[None]) -> None:
         log.error("background work has failed, and begins again when the process starts", error=repr(error))
 
 
-async def _check(store: kvstore.Client) -> None:
+async def _check(store: kvstore.Client, service: Service) -> None:
     while True:
         try:
-            await personal_data(store).poll()
+            await personal_data(store, service).poll()
         except kvstore.StartupError as error:
             log.error("the service stops", error=str(error))
             signal.raise_signal(signal.SIGTERM)
@@ -70,14 +71,28 @@ async def _check(store: kvstore.Client) -> None:
             return
 
 
-async def rotate_master_key(endpoints: str) -> str:
-    """Protect the shop's keys with a new master key. Returns what to tell the operator."""
+async def keep_unlocked(store: kvstore.Client, service: Service) -> None:
+    """Unlock the keys after each restore, until the task is cancelled. That puts them under the present master key.
+    This is for a service without keys of customers: it has nothing to erase first."""
+    personal = personal_data(store, service)
+    while True:
+        try:
+            await personal.poll()
+            if personal.are_locked:
+                await personal.unlock()
+        except kvstore.KvError as error:
+            log.warning("cannot read the service's keys now", code=error.code)
+        await asyncio.sleep(POLL_EVERY_S)
+
+
+async def rotate_master_key(endpoints: str, service: Service) -> str:
+    """Protect a service's keys with a new master key. Returns what to tell the operator."""
     async with connect_service(endpoints, is_command=True) as store:
-        personal = personal_data(store)
+        personal = personal_data(store, service)
         await personal.check_unlocked()
-        path = add_master_key()
+        path = add_master_key(service)
         await personal.wrap_again()
-    copy = f"{path} has a new key in its first line. Copy the file to all machines with services.\n" if path else ""
+    copy = f"{path} has a new key in its first line. Copy the file to all machines with this service.\n" if path else ""
     return (
         f"{copy}Keep the old key as long as you may need a backup from before today. When you delete it, nobody can "
         "read the personal data in these backups any more."

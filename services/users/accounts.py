@@ -18,6 +18,7 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Ids
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import record_of, write
 from services.shared.web.tokens import Caller, Role
@@ -116,7 +117,7 @@ class Accounts:
             )
             if result.succeeded:
                 return user
-            personal_data(self._store).forget(user.id)
+            personal_data(self._store, Service.USERS).forget(user.id)
             if any(record_of(found) is not None for found in result.ranges):
                 raise Problem("email_taken", "Sign in, or register with another email")
         raise RuntimeError(f"no free user id after {_ATTEMPTS_MAX} draws")
@@ -168,7 +169,7 @@ class Accounts:
                 success.append(kvstore.Delete(checked.pair.key))
             if renewed_hash:
                 renewed = msgspec.structs.replace(stored.user, password_hash=renewed_hash)
-                value = await personal_data(self._store).encode(renewed, user_id)
+                value = await personal_data(self._store, Service.USERS).encode(renewed, user_id)
                 success.append(kvstore.Put(user_key(user_id), value))
             result = await self._store.txn(
                 compare=[*seen.unchanged(user_id), *(one.unchanged for one in raised)],
@@ -284,12 +285,16 @@ class Accounts:
 def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
     """Return compares that hold if the email of `user` is free and the id was never used. `index` is the key of the
     email."""
-    return [kvstore.absent(index), kvstore.absent(user_key(user.id)), kvstore.absent(erased_key(user.id))]
+    return [
+        kvstore.absent(index),
+        kvstore.absent(user_key(user.id)),
+        kvstore.absent(erased_key(Service.USERS, user.id)),
+    ]
 
 
 async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Put]:
     """Return the writes of a new account: its key, its record and its index entries."""
-    personal = personal_data(store)
+    personal = personal_data(store, Service.USERS)
     return [
         *await personal.new_key(user.id),
         kvstore.Put(user_key(user.id), await personal.encode(user, user.id)),

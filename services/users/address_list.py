@@ -14,6 +14,7 @@ from services.contracts.users import AddressBody
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Ids
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, write
 from services.shared.web.paging import Page, PageQuery, page_of
@@ -40,7 +41,9 @@ class PostalAddresses:
 
     async def page(self, user_id: int, query: PageQuery) -> Page[AddressBody]:
         page = await page_of(self._store, addresses_of(user_id), query)
-        found = await personal_data(self._store).decode_all(Address, [record.value for record in page.data])
+        found = await personal_data(self._store, Service.USERS).decode_all(
+            Address, [record.value for record in page.data]
+        )
         return page.showing(body_of(AddressBody, address) for address in found)
 
     async def read(self, user_id: int, address_id: int) -> StoredAddress:
@@ -60,7 +63,7 @@ class PostalAddresses:
             key = address_key(user_id, address.id)
             if await txn.get(key) is not None:
                 raise Problem("contended", "Try again")  # another process drew the same id in this millisecond
-            txn.put(key, await personal_data(self._store).encode(address, user_id))
+            txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
             write(txn, await self._audit.puts(Action.ADDRESS_ADDED, origin, user_id, {"address": str(address.id)}))
             return address
 
@@ -77,7 +80,10 @@ class PostalAddresses:
             stored = await self._stored(await txn.get(address_key(user_id, address_id)))
             check(stored.revision)
             address = new_address(address_id, given, stored.address.created_ms)
-            txn.put(address_key(user_id, address_id), await personal_data(self._store).encode(address, user_id))
+            txn.put(
+                address_key(user_id, address_id),
+                await personal_data(self._store, Service.USERS).encode(address, user_id),
+            )
             write(txn, await self._audit.puts(Action.ADDRESS_CHANGED, origin, user_id, {"address": str(address_id)}))
             return address
 
@@ -97,7 +103,9 @@ class PostalAddresses:
     async def _stored(self, record: kvstore.Record | None) -> StoredAddress:
         if record is None:
             raise Problem("not_found", "You have no such address")
-        return StoredAddress(await personal_data(self._store).decode(Address, record.value), record.mod_revision)
+        return StoredAddress(
+            await personal_data(self._store, Service.USERS).decode(Address, record.value), record.mod_revision
+        )
 
 
 def new_address(address_id: int, given: AddressInput, created_ms: int) -> Address:

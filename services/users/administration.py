@@ -21,6 +21,7 @@ from msgspec import Meta
 import kvstore
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import read_keys, write
 from services.shared.store.sessions import check_session
@@ -74,7 +75,7 @@ class Administration:
         """Return these accounts, without those that were erased meanwhile."""
         found = await read_keys(self._store, map(user_key, ids))
         values = [record.value for record in found if record is not None]
-        return [user for user in await personal_data(self._store).decode_all(User, values) if user.email]
+        return [user for user in await personal_data(self._store, Service.USERS).decode_all(User, values) if user.email]
 
     async def change_role(self, user_id: int, role: Role, by: StaffRequest) -> User:
         """Give an account another role, and end its sessions. Raises `Problem`: `not_found`, `last_admin`,

@@ -16,12 +16,14 @@ from aiohttp import web
 import kvstore
 from services.shared.customer_keys import beside, keys_checked
 from services.shared.store.idempotency import Idempotency
+from services.shared.store.owners import Service
 from services.shared.web.app import new_app
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
 from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Tokens
+from services.shared.work.api import WorkEndpoints
 from services.shared.work.worker import PAUSE_S, Worker
 from services.users.api_account import AccountApi, MyAccountApi
 from services.users.api_admin import AdminApi
@@ -42,12 +44,20 @@ def create_app(
     settings = settings or Settings()
     tokens, passwords = Tokens(SigningKeys(store)), Passwords()
     service = UserService(store, tokens, passwords, settings)
-    api = Api("User service", "Accounts, sessions and roles.", tokens, Idempotency(store), limit, settings.allowance)
+    api = Api(
+        "User service",
+        "Accounts, sessions and roles.",
+        tokens,
+        Idempotency(store, Service.USERS),
+        limit,
+        settings.allowance,
+    )
     api.add(AccountApi(service), tag="Accounts")
     api.add(MyAccountApi(service), tag="Your account")
     api.add(SessionsApi(service), tag="Sessions")
     api.add(RecoveryApi(service), tag="Recovery by mail")
     api.add(AdminApi(service), tag="Administration")
+    api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     app = new_app(store, api, access_log)
 
     async def passwords_of(_: web.Application) -> AsyncIterator[None]:
@@ -61,7 +71,7 @@ def create_app(
         working.cancel()
         await asyncio.wait([working])
 
-    app.cleanup_ctx.append(partial(keys_checked, store))
+    app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
     if settings.erased_list is not None:
         app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, settings.erased_list).run))
     app.cleanup_ctx.append(passwords_of)

@@ -18,8 +18,17 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 
 import kvstore
-from services.shared.store.audit_log import AUDIT, AuditEntry, Origin, about, activity_of, after_moment, outline_entry
+from services.shared.store.audit_log import (
+    AuditEntry,
+    Origin,
+    about,
+    activity_of,
+    after_moment,
+    entries_of,
+    outline_entry,
+)
 from services.shared.store.ids import ID_MAX, Moment, Timestamp
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, read_keys
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of, page_of
@@ -152,7 +161,7 @@ class AuditPages:
         looked_at = 0
         while looked_at < len(names) and len(chosen) < query.limit:
             some = names[looked_at : looked_at + _READ_AT_ONCE]
-            for record in await read_keys(self._store, (AUDIT + name for name in some)):
+            for record in await read_keys(self._store, (entries_of(Service.USERS) + name for name in some)):
                 if len(chosen) == query.limit:
                     break
                 looked_at += 1
@@ -160,29 +169,31 @@ class AuditPages:
                     chosen.append(record.value)
         more = looked_at < len(found)
         cursor = cursor_of(names[looked_at - 1]) if more else None
-        entries = await personal_data(self._store).decode_all(AuditEntry, chosen)
+        entries = await personal_data(self._store, Service.USERS).decode_all(AuditEntry, chosen)
         return Page([body_of(AuditEntryBody, entry) for entry in entries], more, cursor)
 
     async def activity(self, query: PageQuery, user_id: int) -> Page[ActivityBody]:
         """Return a page of the events of an account, as its owner may see them."""
-        prefix = activity_of(user_id)
+        prefix = activity_of(Service.USERS, user_id)
         page = await page_of(self._store, prefix, query)
         entries = await self.entries([record.key[len(prefix) :] for record in page.data])
         return page.showing(activity_body(entry, user_id) for entry in entries)
 
     async def entries(self, names: list[bytes]) -> list[AuditEntry]:
-        """Return entries by their names, which are their keys without `AUDIT`. Takes at most a hundred names. Leaves
-        out entries that no longer exist."""
-        found = await read_keys(self._store, (AUDIT + name for name in names))
+        """Return entries by their names, which are their keys without their prefix. Takes at most a hundred names.
+        Leaves out entries that no longer exist."""
+        found = await read_keys(self._store, (entries_of(Service.USERS) + name for name in names))
         values = [record.value for record in found if record is not None]
-        return await personal_data(self._store).decode_all(AuditEntry, values)
+        return await personal_data(self._store, Service.USERS).decode_all(AuditEntry, values)
 
 
 def _index_of(query: AuditQuery) -> tuple[bytes, bool]:
     """Return the index for a query, and whether all its entries meet the query."""
     if query.about is not None:
-        return about(query.about), query.user is None and query.action is None
-    return AUDIT if query.user is None else activity_of(query.user), query.action is None
+        return about(Service.USERS, query.about), query.user is None and query.action is None
+    return entries_of(Service.USERS) if query.user is None else activity_of(
+        Service.USERS, query.user
+    ), query.action is None
 
 
 def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:

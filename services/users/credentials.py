@@ -10,6 +10,7 @@ from msgspec import Struct
 import kvstore
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import key_reads, personal_data
 from services.shared.store.records import read_keys, record_of, revision_of, write
 from services.shared.store.sessions import sessions_of
@@ -52,7 +53,7 @@ class AccountSnapshot(Struct, frozen=True):
     async def of(cls, store: kvstore.Client, user_id: int, found: Sequence[kvstore.RangeResult]) -> AccountSnapshot:
         """Make a snapshot from the results of `snapshot_reads`."""
         account, known = map(record_of, found[:2])
-        personal = personal_data(store)
+        personal = personal_data(store, Service.USERS)
         await personal.learn(user_id, found[3:])
         stored = await stored_user(store, account)
         addresses = (await personal.decode(KnownAddresses, known.value)).addresses if known is not None else ()
@@ -164,7 +165,7 @@ def snapshot_reads(user_id: int) -> list[kvstore.Range]:
         kvstore.Range(user_key(user_id)),
         kvstore.Range(known_key(user_id)),
         kvstore.Range(of_user, kvstore.prefix_end(of_user)),
-        *key_reads(user_id),
+        *key_reads(Service.USERS, user_id),
     ]
 
 
@@ -178,14 +179,14 @@ async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: in
 
 async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User) -> None:
     """Write an account within `txn`."""
-    txn.put(user_key(user.id), await personal_data(store).encode(user, user.id))
+    txn.put(user_key(user.id), await personal_data(store, Service.USERS).encode(user, user.id))
 
 
 async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> StoredUser | None:
     """Return the account of a record, or None if there is none, or if it was erased since the record was read."""
     if record is None:
         return None
-    user = await personal_data(store).decode(User, record.value)
+    user = await personal_data(store, Service.USERS).decode(User, record.value)
     return StoredUser(user, record.mod_revision) if user.email else None
 
 
@@ -195,7 +196,11 @@ async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id
     if counted_address(origin.address) is None:
         return
     record = await txn.get(known_key(user_id))
-    known = (await personal_data(store).decode(KnownAddresses, record.value)).addresses if record is not None else ()
+    known = (
+        (await personal_data(store, Service.USERS).decode(KnownAddresses, record.value)).addresses
+        if record is not None
+        else ()
+    )
     write(txn, await known_addresses_puts(store, user_id, known, origin))
 
 
@@ -208,7 +213,7 @@ async def known_addresses_puts(
         return []
     others = [one for one in known if one != address]
     newest = KnownAddresses((address, *others[: _KNOWN_MAX - 1]))
-    return [kvstore.Put(known_key(user_id), await personal_data(store).encode(newest, user_id))]
+    return [kvstore.Put(known_key(user_id), await personal_data(store, Service.USERS).encode(newest, user_id))]
 
 
 async def _counts(store: kvstore.Client, name: str, origin: Origin, known: tuple[str, ...]) -> list[AttemptCounter]:

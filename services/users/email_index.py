@@ -9,15 +9,16 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.emails import index_name
 
-EMAILS: Final = b"user-email/"
+EMAILS: Final = b"users/user-email/"
 
 
 async def email_key(store: kvstore.Client, email: str) -> bytes:
     """Return the key of an email in the index. Its value is the id of the account."""
-    return EMAILS + (await personal_data(store).pseudonym(index_name(email))).encode()
+    return EMAILS + (await personal_data(store, Service.USERS).pseudonym(index_name(email))).encode()
 
 
 async def find_account(store: kvstore.Client, email: str) -> int | None:

@@ -28,12 +28,13 @@ from msgspec import Struct
 import kvstore
 from services.shared.private_files import make_private_directory, private
 from services.shared.problems import Problem
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import read_keys
 from services.users.erasure import Erasure
 from services.users.records import user_key
 
-ERASED: Final = b"erased-user/"
+ERASED: Final = b"users/erased-user/"
 EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
 _POLL_EVERY_S: Final = 3.0  # customers wait that long after a restore
 _UNLOCK_EVERY_S: Final = 24 * 3600.0
@@ -72,14 +73,14 @@ class ErasedList:
         while time.monotonic() < until_s:
             await asyncio.sleep(_POLL_EVERY_S)
             with contextlib.suppress(kvstore.KvError):
-                await personal_data(self._store).poll()
-                if personal_data(self._store).are_locked and self._path.exists():
+                await personal_data(self._store, Service.USERS).poll()
+                if personal_data(self._store, Service.USERS).are_locked and self._path.exists():
                     return
 
     async def compare(self) -> None:
         """Erase again what a restore has brought back, and add new erasures to the file. Raises `KvError`, `Problem`
         and OSError."""
-        personal = personal_data(self._store)
+        personal = personal_data(self._store, Service.USERS)
         await personal.poll()
         listed = await asyncio.to_thread(self._read)
         if listed is None and personal.are_locked:
@@ -93,7 +94,7 @@ class ErasedList:
             int(record.key.removeprefix(ERASED)) async for record in self._store.scan(prefix=ERASED, keys_only=True)
         }
         back = await self._present(sorted((listed or set()) - stored))
-        unlocked = PersonalData(self._store, ignores_lock=True)
+        unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
         for user_id in back:
             await self._erasure.erase_again(user_id, unlocked)
         if back:

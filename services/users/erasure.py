@@ -3,7 +3,7 @@
 Erasure
 1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). So all that was encrypted with
    it is unreadable at once, also where a copy is left. The transaction also deletes the account, its index entries,
-   sessions, addresses and mailed tokens. It creates `erased-user/{id}`, so that the id is never used again.
+   sessions, addresses and mailed tokens. It creates `users/erased-user/{id}`, so that the id is never used again.
 2. A durable job removes network addresses and user agents from the account's entries in the audit log. Entries about
    the work of staff stay, because they name the person by id only.
 3. Orders stay. As soon as no access token of the account is valid any more, another job removes the person's data from
@@ -32,8 +32,9 @@ import kvstore
 from services.contracts.jobs import FORGET_CUSTOMER
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AUDIT, AuditEntry, AuditLog, Origin, activity_of, outline_entry
+from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, activity_of, entries_of, outline_entry
 from services.shared.store.ids import Timestamp, timestamp
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
 from services.shared.store.records import body_of, read_keys, write
 from services.shared.store.sessions import sessions_of
@@ -45,7 +46,6 @@ from services.users.credentials import Credentials, no_account, read_user, wrong
 from services.users.email_index import email_key, remove_email
 from services.users.emails import normalise_email
 from services.users.records import (
-    QUEUE,
     Address,
     EmailChange,
     ErasedUser,
@@ -164,7 +164,7 @@ class Erasure:
             counts = await counts_of(self._store, txn, normalise_email(user.email), user_id)
         activity, is_complete = await self._activity(user_id)
         await self._audit.append(Action.EXPORTED, origin, user_id)
-        personal = personal_data(self._store)
+        personal = personal_data(self._store, Service.USERS)
         return ExportBody(
             timestamp(self._clock_ms()),
             body_of(AccountExport, user, password_changed_at=timestamp(user.password_changed_ms or user.created_ms)),
@@ -179,7 +179,7 @@ class Erasure:
         )
 
     async def _activity(self, user_id: int) -> tuple[list[ActivityBody], bool]:
-        prefix = activity_of(user_id)
+        prefix = activity_of(Service.USERS, user_id)
         names: list[bytes] = []
         async for record in self._store.scan(prefix=prefix, keys_only=True):
             names.append(record.key[len(prefix) :])
@@ -223,7 +223,7 @@ class Erasure:
         ended = await self._sessions.secure(txn, user_id)
         await remove_email(txn, await email_key(self._store, user.email), user_id)
         for key in (
-            customer_key(user_id),
+            customer_key(Service.USERS, user_id),
             user_key(user_id),
             newest_key(user_id),
             role_key(user.role, user_id),
@@ -238,9 +238,11 @@ class Erasure:
         orders_by_ms = last_copy_ms + self._retention.orders_s * 1000
         free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms))
         erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
-        txn.put(erased_key(user_id), encode(erased))
-        forget_activity = jobs.put(FORGET_KIND, str(user_id), queue=QUEUE, user=user_id)
-        forget_customer = jobs.put(FORGET_CUSTOMER, str(user_id), due_ms=last_copy_ms, by_ms=orders_by_ms)
+        txn.put(erased_key(Service.USERS, user_id), encode(erased))
+        forget_activity = jobs.put(Service.USERS, FORGET_KIND, str(user_id), user=user_id)
+        forget_customer = jobs.put(
+            Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=last_copy_ms, by_ms=orders_by_ms
+        )
         write(txn, [forget_activity, forget_customer])
         nowhere = Origin("", "", origin.request_id)
         write(txn, await self._audit.puts(Action.ERASED, nowhere, user_id))
@@ -248,7 +250,7 @@ class Erasure:
 
     async def _erased(self, result: tuple[ErasedUser, list[str]]) -> ErasedUser:
         erased, ended = result
-        personal_data(self._store).forget(erased.id)
+        personal_data(self._store, Service.USERS).forget(erased.id)
         self._sessions.forget(ended)
         return erased
 
@@ -256,7 +258,7 @@ class Erasure:
         """Remove the user's traces from the audit log. This handles the durable job after an erasure, and may run
         twice."""
         user_id = int(run.job.arguments["user"])
-        prefix = activity_of(user_id)
+        prefix = activity_of(Service.USERS, user_id)
         while True:
             found = await self._store.range(prefix=prefix, keys_only=True, limit=_BATCH)
             if not found.records:
@@ -266,8 +268,10 @@ class Erasure:
 
     async def _forget(self, names: list[bytes], user_id: int) -> None:
         compare: list[kvstore.Compare] = []
-        success: list[kvstore.Operation] = [kvstore.Delete(activity_of(user_id) + name) for name in names]
-        for record in filter(None, await read_keys(self._store, (AUDIT + name for name in names))):
+        success: list[kvstore.Operation] = [
+            kvstore.Delete(activity_of(Service.USERS, user_id) + name) for name in names
+        ]
+        for record in filter(None, await read_keys(self._store, (entries_of(Service.USERS) + name for name in names))):
             entry = outline_entry(record.value)
             if _is_work_of_staff(entry, user_id):
                 continue

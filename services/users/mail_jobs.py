@@ -29,6 +29,7 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
 from services.shared.work import jobs
@@ -36,7 +37,6 @@ from services.shared.work.jobs import Again, Job, JobRun
 from services.users.emails import email_or_none, mailbox_of
 from services.users.mailers import Mail, Mailer, send
 from services.users.records import (
-    QUEUE,
     EmailChange,
     MailedToken,
     User,
@@ -96,7 +96,7 @@ def mail_job(purpose: str, user_id: int, to: str = "", secured: int = 0) -> kvst
     """Return the write of a job that sends a mail. Give `to` only if the mail goes to the account's former address,
     encrypted by `PersonalData.seal_text`. If the mail has a token, give the present revision of `secured/{user}`."""
     subject = f"{purpose}/{user_id}/{secrets.token_hex(8)}"
-    return jobs.put(KIND, subject, queue=QUEUE, purpose=purpose, user=user_id, to=to, secured=secured)
+    return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, to=to, secured=secured)
 
 
 def ask_for_mail(txn: kvstore.Transaction, purpose: str, user_id: int, to: str = "", secured: int = 0) -> None:
@@ -149,7 +149,11 @@ class Mailing:
 
     async def _mail(self, job: Job) -> Mail | None:
         """Return the mail, or None if there is nothing to send."""
-        personal, purpose, user_id = personal_data(self._store), job.arguments["purpose"], int(job.arguments["user"])
+        personal, purpose, user_id = (
+            personal_data(self._store, Service.USERS),
+            job.arguments["purpose"],
+            int(job.arguments["user"]),
+        )
         record = await self._store.get(user_key(user_id))
         user = await personal.decode(User, record.value) if record is not None else None
         if user is None or not user.email or (user.is_blocked and purpose == RESET):
@@ -179,7 +183,7 @@ class Mailing:
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
         mailed = MailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
         key = mailed_key(user.id, secret_hash(secret))
-        lease, value = await self._lease.take(), await personal_data(self._store).encode(mailed, user.id)
+        lease, value = await self._lease.take(), await personal_data(self._store, Service.USERS).encode(mailed, user.id)
         result = await self._store.txn(
             compare=[
                 kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),

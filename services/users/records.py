@@ -1,6 +1,6 @@
 """The records and keys of the user service. Records are JSON, and `v` is the number of their format.
 
-| key | value | deleted |
+| key, after `users/` | value | deleted |
 |---|---|---|
 | `user/{id}` | `User` | at erasure |
 | `user-email/{pseudonym}` | the user's id. So an email belongs to one account | at erasure, or with a new email |
@@ -17,7 +17,7 @@
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `ended-session/{time}/{session}` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
-| `job-users/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
+| `job/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
 a record whose user was erased says nothing about a person, even if a copy of it is left somewhere.
@@ -48,10 +48,9 @@ from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
 
-USERS: Final = b"user/"
-NEWEST: Final = b"user-newest/"
-ROLES: Final = b"user-role/"
-QUEUE: Final = "users"  # the queue of jobs for this service's workers
+USERS: Final = b"users/user/"
+NEWEST: Final = b"users/user-newest/"
+ROLES: Final = b"users/user-role/"
 
 
 class User(Struct, frozen=True, tag_field="v", tag=1):
@@ -150,7 +149,7 @@ def outline_session(value: bytes) -> Session:
 
 
 def user_key(user_id: int) -> bytes:
-    return b"user/%d" % user_id
+    return b"users/user/%d" % user_id
 
 
 def newest_key(user_id: int) -> bytes:
@@ -171,11 +170,11 @@ def user_of_index(key: bytes) -> int:
 
 
 def known_key(user_id: int) -> bytes:
-    return b"known-address/%d" % user_id
+    return b"users/known-address/%d" % user_id
 
 
 def addresses_of(user_id: int) -> bytes:
-    return b"address/%d/" % user_id
+    return b"users/address/%d/" % user_id
 
 
 def address_key(user_id: int, address_id: int) -> bytes:
@@ -183,7 +182,7 @@ def address_key(user_id: int, address_id: int) -> bytes:
 
 
 def mailed_of(user_id: int) -> bytes:
-    return b"mailed/%d/" % user_id
+    return b"users/mailed/%d/" % user_id
 
 
 def mailed_key(user_id: int, token_hash: str) -> bytes:
@@ -191,11 +190,11 @@ def mailed_key(user_id: int, token_hash: str) -> bytes:
 
 
 def email_change_key(user_id: int) -> bytes:
-    return b"email-change/%d" % user_id
+    return b"users/email-change/%d" % user_id
 
 
 def secured_key(user_id: int) -> bytes:
-    return b"secured/%d" % user_id
+    return b"users/secured/%d" % user_id
 
 
 def secret_hash(secret: str) -> str:

@@ -23,6 +23,7 @@ from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import parse_id
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import revision_of, write
 from services.shared.store.sessions import check_session
@@ -148,7 +149,7 @@ class Recovery:
             if not self._credentials.still_holds(txn, checked, await read_user(self._store, txn, user_id)):
                 raise wrong_password("/password")
             change = EmailChange(email, self._clock_ms())
-            value = await personal_data(self._store).encode(change, user_id)
+            value = await personal_data(self._store, Service.USERS).encode(change, user_id)
             txn.put(email_change_key(user_id), value, lease=await self._lease.take())
             ask_for_mail(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
@@ -166,7 +167,7 @@ class Recovery:
             await check_session(txn, user_id, caller.session_id)
             mailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL)
             user = await self._user(txn, user_id)
-            personal, waiting = personal_data(self._store), await txn.get(email_change_key(user_id))
+            personal, waiting = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
             if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != mailed.email:
                 raise _invalid()
             before, after = [await email_key(self._store, one) for one in (user.email, mailed.email)]
@@ -195,7 +196,11 @@ class Recovery:
         """Return the mailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
         after somebody had asked for the mail."""
         record = await txn.get(key)
-        mailed = await personal_data(self._store).decode(MailedToken, record.value) if record is not None else None
+        mailed = (
+            await personal_data(self._store, Service.USERS).decode(MailedToken, record.value)
+            if record is not None
+            else None
+        )
         if mailed is None or mailed.purpose != purpose or self._clock_ms() >= mailed.expires_ms:
             raise _invalid()
         if mailed.secured != revision_of(await txn.get(secured_key(user_id))):

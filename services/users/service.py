@@ -11,6 +11,7 @@ from msgspec import Struct
 import kvstore
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import write
 from services.shared.web.limits import Allowance
 from services.shared.web.signing_keys import SigningKeys, rotate
@@ -25,7 +26,7 @@ from services.users.erasure import FORGET_KIND, Erasure, Retention
 from services.users.mail_jobs import KIND, Mailing
 from services.users.mailers import FileMailer, Mailer
 from services.users.passwords import Passwords
-from services.users.records import NOBODY, QUEUE, User
+from services.users.records import NOBODY, User
 from services.users.recovery import Recovery
 from services.users.sessions import Sessions
 from services.users.throttle import Throttle
@@ -51,7 +52,7 @@ class UserService:
         clock_ms = settings.clock_ms
         self.tokens = tokens
         self.passwords = passwords
-        self.audit, self.log = AuditLog(store, clock_ms), AuditPages(store)
+        self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store)
         throttle = Throttle(store, clock_ms)
         self.sessions = Sessions(store, tokens, self.audit, clock_ms)
         credentials = Credentials(store, passwords, throttle, self.audit)
@@ -63,12 +64,12 @@ class UserService:
         self.administration = Administration(store, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
         mailing = Mailing(store, settings.mailer, throttle, clock_ms)
-        self.worker = Worker(store, {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}, queue=QUEUE)
+        self.worker = Worker(store, Service.USERS, {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity})
 
 
 async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:
     """Sign access tokens with a new key from now on, and write an entry in the audit log. Returns the key's id."""
-    audit = AuditLog(store)
+    audit = AuditLog(store, Service.USERS)
 
     async def record(txn: kvstore.Transaction, kid: str) -> None:
         details = {"key": kid, "old_keys": "deleted" if drop_old else "kept until their tokens have expired"}

@@ -49,6 +49,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import parse_id
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
 from services.shared.store.sessions import check_session, session_key, sessions_of
@@ -129,7 +130,7 @@ class Sessions:
         stale = [one.id for one in by_use[: max(0, len(by_use) + 1 - SESSIONS_MAX)]]
         operations = await self._ending(user.id, stale)
         lease = await self._lease.take()
-        value = await personal_data(self._store).encode(session, user.id)
+        value = await personal_data(self._store, Service.USERS).encode(session, user.id)
         operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=lease))
         return Opening(_granted(user, session, family, secret), stale, operations)
 
@@ -184,7 +185,7 @@ class Sessions:
                 raise _invalid()
             if hmac.compare_digest(secret_hash(secret), session.token_hash):
                 session, successor = _rotated(session, secret, origin, now)
-                value = await personal_data(self._store).encode(session, user_id)
+                value = await personal_data(self._store, Service.USERS).encode(session, user_id)
                 txn.put(record.key, value, lease=await self._lease.take())
                 return _granted(user, session, family, successor)
             is_previous = hmac.compare_digest(secret_hash(secret), session.previous_hash)
@@ -206,7 +207,9 @@ class Sessions:
         """Return a user's sessions, the most recently refreshed one first."""
         found = await self._store.range(prefix=sessions_of(user_id))
         now = self._clock_ms()
-        sessions = await personal_data(self._store).decode_all(Session, [record.value for record in found.records])
+        sessions = await personal_data(self._store, Service.USERS).decode_all(
+            Session, [record.value for record in found.records]
+        )
         return sorted((one for one in sessions if now < one.expires_ms), key=lambda one: -one.refreshed_ms)
 
     async def end(self, user_id: int, session_id: str, origin: Origin) -> None:

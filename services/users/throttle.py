@@ -31,12 +31,13 @@ from msgspec import Struct
 import kvstore
 from services.shared.problems import Problem
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import read_keys, revision_of
 from services.shared.web.client_addresses import counted_address
 from services.users.emails import mailbox_of
 
-_THROTTLES: Final = b"throttle/"
+_THROTTLES: Final = b"users/throttle/"
 _KEPT_S: Final = 3 * 3600.0  # longer than any level needs to sink to zero
 _LEASE_FILLS_S: Final = 1800.0
 # An attack from more addresses cannot try one account: `SIGN_IN_ACCOUNT` lets 30 through, and then one every 30 s, for
@@ -96,7 +97,7 @@ class AttemptCounter(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        return f"throttle/{self.rule.name}/{self.whom}".encode()
+        return f"users/throttle/{self.rule.name}/{self.whom}".encode()
 
 
 class RaisedCounter(NamedTuple):
@@ -144,7 +145,7 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
     counts = [
         Count(
             SIGN_IN_PAIR.name,
-            await personal_data(store).show(record.key[len(pairs) :].decode()),
+            await personal_data(store, Service.USERS).show(record.key[len(pairs) :].decode()),
             _decode(record.value),
         )
         for record in found.records
@@ -164,13 +165,13 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
 
 async def account_name(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym of an email that names the account in counters. The account need not exist."""
-    return await personal_data(store).pseudonym(email)
+    return await personal_data(store, Service.USERS).pseudonym(email)
 
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:
     """Return the name of a network address in counters, or None if it is not counted."""
     counted = counted_address(address)
-    return await personal_data(store).hide(counted) if counted is not None else None
+    return await personal_data(store, Service.USERS).hide(counted) if counted is not None else None
 
 
 class Throttle:

@@ -60,7 +60,8 @@ class Shop:
         self.secrets = {
             name: secrets.token_hex(32)
             for name in (
-                "KVSTORE_CLUSTER_TOKEN", "CUSTOMER_MASTER_KEY", "SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS",
+                "KVSTORE_CLUSTER_TOKEN", "USERS_MASTER_KEY", "ORDERS_MASTER_KEY",
+                "SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS",
                 "STAFF_PASSWORD", "SEED_PASSWORD",
             )
         }  # fmt: skip
@@ -288,7 +289,7 @@ class Shop:
         code = ""
         try:
             async with kvstore.connect(self.url_of(old.name)) as thief:
-                await thief.get(b"order/")
+                await thief.get(b"orders/order/")
         except kvstore.KvError as error:
             code = error.code
         assert code == "unauthenticated", f"the old secret is still good, or the error is wrong: {code!r}"

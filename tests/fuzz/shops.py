@@ -25,6 +25,7 @@ from services.orders.job_handlers import OrderJobs
 from services.orders.payments.provider import Provider
 from services.orders.payments.sandbox import SandboxProvider
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.sessions import session_key
 from services.shared.web import tokens as access_tokens
 from services.shared.web.app import METRICS
@@ -98,7 +99,9 @@ class FuzzedShop:
             self._provider = SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=10.0)
             workers_store = as_program(store, "worker")
             jobs = OrderJobs(workers_store, open_provider(session))
-            working = asyncio.create_task(Worker(workers_store, jobs.handlers, also_parked=jobs.also_parked).run())
+            working = asyncio.create_task(
+                Worker(workers_store, Service.ORDERS, jobs.handlers, also_parked=jobs.also_parked).run()
+            )
             stack.push_async_callback(_stop, working)
             await self._open_accounts(store)
             await self._fill()

@@ -51,6 +51,20 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 
 @pytest.fixture
+async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
+    """Another empty store in this process."""
+    async with embedded_store(tmp_path / "second-store") as client, with_programs(client):
+        yield client
+
+
+@pytest.fixture
+async def split_shop(store: kvstore.Client, second_store: kvstore.Client) -> AsyncIterator[Shop]:
+    """Both services, each on its own store."""
+    async with Shop(store, store_of_users=second_store) as both:
+        yield both
+
+
+@pytest.fixture
 async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path) as shop:
         await shop.shop.stock(shop.staff, "cup", 10, price=1250)

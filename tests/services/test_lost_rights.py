@@ -41,7 +41,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
     order = await (await shop.order(ada, {"cup": 1})).json()
     await has_heard(other, mallory)
     assert (await give(shop, admin, mallory.id, "customer")).status == 200
-    before = (await shop.store.range(b"user/", limit=1)).revision
+    before = (await shop.store.range(b"users/user/", limit=1)).revision
 
     users, orders, mine = other.users, other.orders, mallory.headers
     of_ada, of_order = f"/v1/users/{ada.id}", f"/v1/orders/{order['id']}"
@@ -65,7 +65,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.get(f"/v1/orders?email={ada.email}", headers=mine),
     ):
         await problem(answer, 401, "invalid_token")
-    assert (await shop.store.range(b"user/", limit=1)).revision == before
+    assert (await shop.store.range(b"users/user/", limit=1)).revision == before
 
 
 async def test_blocked_staff_can_change_no_price(shop: Shop, other: Shop) -> None:

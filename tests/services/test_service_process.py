@@ -187,7 +187,7 @@ async def test_create_staff(tmp_path: Path) -> None:
         assert await sign_in(PASSWORD) == 401
         assert await sign_in("another good password") == 201
         async with cluster.client() as store:
-            (record,) = (await store.range(prefix=b"user/")).records
+            (record,) = (await store.range(prefix=b"users/user/")).records
         assert json.loads(record.value)["role"] == "staff"
         code, output = await command(*create, "--replace", "--role", "admin", STAFF_PASSWORD="another good password")
         assert (code, "admin account" in output) == (0, True), output
@@ -195,12 +195,12 @@ async def test_create_staff(tmp_path: Path) -> None:
         assert (code, "[last_admin]" in output) == (1, True)
         assert (await command("rotate-keys", "--endpoints", cluster.endpoints))[0] == 0
         async with cluster.client() as store:
-            assert len((await store.range(prefix=b"signing-key/")).records) == 2
-            entries = (await store.range(prefix=b"audit/")).records
+            assert len((await store.range(prefix=b"users/signing-key/")).records) == 2
+            entries = (await store.range(prefix=b"users/audit/entry/")).records
         assert json.loads(entries[0].value)["action"] == "signing_keys_rotated"
         code, output = await command("rotate-master-key", "--endpoints", cluster.endpoints)
         assert (code, "Keep the old key" in output) == (0, True), output
-        code, output = await command("orders", "--endpoints", cluster.endpoints, CUSTOMER_MASTER_KEY="another" * 5)
+        code, output = await command("orders", "--endpoints", cluster.endpoints, ORDERS_MASTER_KEY="another" * 5)
         assert (code, "[wrong_master_key]" in output) == (1, True), output
         for option, value in (("--mailer", "no.such:thing"), ("--trusted-proxy", "nowhere")):
             code, output = await command("users", "--endpoints", cluster.endpoints, option, value)

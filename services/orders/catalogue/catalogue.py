@@ -44,6 +44,7 @@ from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import Ids, now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_keys, read_ranges, record_of, revision_of
 from services.shared.web.paging import Page, PageQuery, page_of
 
@@ -92,7 +93,7 @@ class Catalogue:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._audit = AuditLog(store)
+        self._audit = AuditLog(store, Service.ORDERS)
         self._cached: FIFOCache[str, StoredProduct] = FIFOCache(_CACHED_MAX)
         self._spellings: FIFOCache[str, str] = FIFOCache(_CACHED_MAX)
         self._ids = Ids()

@@ -27,9 +27,9 @@ from services.shared.store.records import encode
 WORDS_MAX: Final = 256
 
 
-CATEGORIES: Final = b"product-category/"
-WORDS: Final = b"product-word/"
-SKUS: Final = b"sku/"
+CATEGORIES: Final = b"orders/product-category/"
+WORDS: Final = b"orders/product-word/"
+SKUS: Final = b"orders/sku/"
 
 
 def product_words(product: Product) -> tuple[str, ...]:

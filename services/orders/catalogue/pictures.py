@@ -1,6 +1,6 @@
 """The pictures of products in the store. `resizing.py` makes them from uploads.
 
-| key | holds |
+| key, after `orders/` | holds |
 |---|---|
 | `picture/product/{sku}` | the hash of the product's picture |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
@@ -26,6 +26,7 @@ from services.orders.catalogue.records import PICTURES, Product, decode_product,
 from services.orders.catalogue.resizing import Picture, Size, picture_of_upload
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
+from services.shared.store.owners import Service
 from services.shared.store.records import read_keys, record_of
 
 
@@ -45,7 +46,7 @@ class Pictures:
     def __init__(self, store: kvstore.Client, catalogue: Catalogue) -> None:
         self._store = store
         self._catalogue = catalogue
-        self._audit = AuditLog(store)
+        self._audit = AuditLog(store, Service.ORDERS)
         self._resizing = asyncio.Lock()  # one image at a time: it may need a core, and some hundred MB
 
     async def put(self, sku: str, upload: bytes, by: StaffRequest) -> tuple[Product, str]:

@@ -1,6 +1,6 @@
 """The store's records of products and their stock, and their keys. A record is JSON, with its format version in `v`.
 
-| key | holds |
+| key, after `orders/` | holds |
 |---|---|
 | `product/{sku}` | `Product` |
 | `product-category/…`, `product-word/…`, `sku/…` | nothing: the indexes of products; see `indexes.py` |
@@ -37,8 +37,8 @@ AMOUNT_MAX: Final = 10**12  # minor units: ten billion euros
 STOCK_MAX: Final = 2**53 - 1
 
 
-PRODUCTS: Final = b"product/"
-PICTURES: Final = b"picture/"
+PRODUCTS: Final = b"orders/product/"
+PICTURES: Final = b"orders/picture/"
 
 
 class Product(Struct, frozen=True, tag_field="v", tag=1):
@@ -94,15 +94,15 @@ def hash_in(record: kvstore.Record | None) -> str:
 
 
 def on_hand_key(sku: str) -> bytes:
-    return b"stock/" + sku.encode() + b"/on_hand"
+    return b"orders/stock/" + sku.encode() + b"/on_hand"
 
 
 def reserved_key(sku: str) -> bytes:
-    return b"stock/" + sku.encode() + b"/reserved"
+    return b"orders/stock/" + sku.encode() + b"/reserved"
 
 
 def adjustments_of(sku: str) -> bytes:
-    return b"stock/%b/adjustment/" % sku.encode()
+    return b"orders/stock/%b/adjustment/" % sku.encode()
 
 
 def adjustment_key(sku: str, adjustment_id: int) -> bytes:
@@ -110,4 +110,4 @@ def adjustment_key(sku: str, adjustment_id: int) -> bytes:
 
 
 def allocated_key(sku: str) -> bytes:
-    return b"stock/" + sku.encode() + b"/allocated"
+    return b"orders/stock/" + sku.encode() + b"/allocated"

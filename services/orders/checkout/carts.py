@@ -1,6 +1,6 @@
 """Carts: the products that a customer wants to buy. A cart reserves no stock and fixes no price; an order does both.
 
-| key | holds |
+| key, after `orders/` | holds |
 |---|---|
 | `cart/{id}` | `Cart` |
 | `user-carts/{user}/{inverted id}` | nothing: the key lists a cart of the user, newest first |
@@ -86,15 +86,15 @@ decode_cart = msgspec.json.Decoder(Cart).decode
 
 
 def cart_key(cart_id: int) -> bytes:
-    return b"cart/%d" % cart_id
+    return b"orders/cart/%d" % cart_id
 
 
 def carts_of(user_id: int) -> bytes:
-    return b"user-carts/%d/" % user_id
+    return b"orders/user-carts/%d/" % user_id
 
 
 def active_carts_of(user_id: int) -> bytes:
-    return b"user-active-carts/%d/" % user_id
+    return b"orders/user-active-carts/%d/" % user_id
 
 
 def list_keys(cart: Cart) -> tuple[bytes, bytes]:

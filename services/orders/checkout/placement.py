@@ -63,6 +63,7 @@ from services.orders.order.records import (
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.records import record_of
 from services.shared.store.sessions import session_ended
@@ -130,7 +131,7 @@ class OrderPlacement:
         self, store: kvstore.Client, catalogue: Catalogue, carts: Carts, pay_within_ms: int, limits: Limits
     ) -> None:
         self._store = store
-        self._personal = personal_data(store)
+        self._personal = personal_data(store, Service.ORDERS)
         self._catalogue = catalogue
         self._carts = carts
         self._pay_within_ms = pay_within_ms
@@ -154,7 +155,7 @@ class OrderPlacement:
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given
-            if found and await self._store.get(erased_key(user_id)) is not None:
+            if found and await self._store.get(erased_key(Service.USERS, user_id)) is not None:
                 raise session_ended()
             for stored, read in zip(products, found, strict=False):
                 self._catalogue.learn(stored.product.sku, record_of(read))
@@ -290,7 +291,11 @@ class OrderPlacement:
     ) -> Attempt:
         """Return the transaction that places the order. It fails if a product or the cart has changed, if another
         order has the same id, or if the account is erased."""
-        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased_key(order.user_id)), *unchanged]
+        compare = [
+            kvstore.absent(order_key(order.id)),
+            kvstore.absent(erased_key(Service.USERS, order.user_id)),
+            *unchanged,
+        ]
         success: list[kvstore.Operation] = []
         for stored, line in zip(products, order.lines, strict=True):
             compare.append(stored.unchanged)

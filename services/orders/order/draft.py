@@ -59,6 +59,7 @@ from services.orders.order.records import (
     user_order_key,
 )
 from services.shared.problems import Problem
+from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 
@@ -156,7 +157,7 @@ class Draft:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
         if self.order.state is OrderState.PENDING_PAYMENT:
-            job = jobs.cancel(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
+            job = jobs.cancel(Service.ORDERS, EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
             self._writes[job.start] = job
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
@@ -293,7 +294,7 @@ class Draft:
 
     def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
         """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
-        job = jobs.put(kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
+        job = jobs.put(Service.ORDERS, kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
         self._writes[job.key] = job
 
     # --- for the store ------------------------------------------------------------------------------------------------
@@ -336,7 +337,7 @@ def creation(order: Order, ship_to: bytes) -> list[kvstore.Operation]:
         kvstore.Put(order_state_key(order.state, order.id), b""),
     ]
     if order.state is OrderState.PENDING_PAYMENT:
-        writes.append(jobs.put(EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
+        writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     return writes

@@ -1,6 +1,6 @@
 """The store's records of orders, and their keys. A record is JSON, with its format version in `v`.
 
-| key | holds |
+| key, after `orders/` | holds |
 |---|---|
 | `order/{id}` | `Order` |
 | `user-orders/{user}/{inverted time}/{order}` | nothing: the index of a user's orders, newest first |
@@ -361,7 +361,7 @@ DECODERS: Final[dict[type[Part], Callable[[bytes], Part]]] = {
 
 
 def order_key(order_id: int) -> bytes:
-    return b"order/%d" % order_id
+    return b"orders/order/%d" % order_id
 
 
 def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
@@ -370,15 +370,15 @@ def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
 
 
 def user_orders_of(user_id: int) -> bytes:
-    return b"user-orders/%d/" % user_id
+    return b"orders/user-orders/%d/" % user_id
 
 
-STATE_INDEX: Final = b"order-state/"
-ATTENTION: Final = b"order-attention/"
-OPEN_RETURNS: Final = b"open-return/"
-EVENTS: Final = b"order-event/"
-ADDRESSES: Final = b"order-address/"
-NOTES: Final = b"order-note/"
+STATE_INDEX: Final = b"orders/order-state/"
+ATTENTION: Final = b"orders/order-attention/"
+OPEN_RETURNS: Final = b"orders/open-return/"
+EVENTS: Final = b"orders/order-event/"
+ADDRESSES: Final = b"orders/order-address/"
+NOTES: Final = b"orders/order-note/"
 
 
 def inverted(number: int) -> bytes:
@@ -424,7 +424,7 @@ def event_key(order_id: int, seq: int) -> bytes:
 
 def part_prefix(kind: str, order_id: int) -> bytes:
     """Return the prefix of an order's parts of one kind: `payment`, `refund`, `shipment` or `return`."""
-    return b"%b/%d/" % (kind.encode(), order_id)
+    return b"orders/%b/%d/" % (kind.encode(), order_id)
 
 
 def part_key(kind: str, order_id: int, number: int) -> bytes:
@@ -432,4 +432,4 @@ def part_key(kind: str, order_id: int, number: int) -> bytes:
 
 
 def inbox_key(provider: str, event_id: str) -> bytes:
-    return f"inbox/{provider}/{event_id}".encode()
+    return f"orders/inbox/{provider}/{event_id}".encode()

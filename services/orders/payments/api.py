@@ -28,6 +28,7 @@ from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
@@ -230,9 +231,9 @@ class WebhookEndpoints:
             order, attempt, operation = event.key.split(":")
             name, _, number = operation.partition("-")
             if name == Operation.REFUND:
-                job = jobs.put(REFUND_JOB, payment_subject(int(order), int(number or 1)), once=True)
+                job = jobs.put(Service.ORDERS, REFUND_JOB, payment_subject(int(order), int(number or 1)), once=True)
             else:
-                job = jobs.put(PAYMENT_JOB, payment_subject(int(order), int(attempt)), once=True)
+                job = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(int(order), int(attempt)), once=True)
             key = inbox_key(provider, event.id)
             mark = encode(InboxMark(event.kind, event.key, now_ms()))
             await self._store.txn(

@@ -21,6 +21,7 @@ from services.contracts.states import OrderState
 from services.orders.order.draft import PAYMENT_JOB, payment_subject
 from services.orders.order.records import STATE_INDEX, decode_order, order_key
 from services.shared.store.ids import ID_MAX, now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import read_values
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
@@ -40,12 +41,12 @@ ROUND_MS: Final = 3_600_000
 # Banks accept a chargeback for 120 days.
 ENDED_FOR_MS: Final = 120 * 24 * 3_600_000
 # This key says that the two jobs exist. It is written once, because they never end.
-BEGUN: Final = b"reconcile/begun"
+BEGUN: Final = b"orders/reconcile/begun"
 
 
 async def begin_rounds(store: kvstore.Client) -> None:
     """Write the two jobs, if that was never done. Call it when a worker starts."""
-    first = [jobs.put(RECONCILE_JOB, state, traceparent="") for state in ROUNDS]
+    first = [jobs.put(Service.ORDERS, RECONCILE_JOB, state, traceparent="") for state in ROUNDS]
     await store.txn(
         compare=[kvstore.absent(BEGUN)],
         success=[kvstore.Put(BEGUN, b""), *first],
@@ -65,7 +66,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     # `is_regular`: if the provider is away, the payment's job is dropped. Otherwise there would be a waiting job for
     # each order.
     asked = [
-        jobs.put(PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
+        jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
         for order in recent
         if order.live_payment
     ]
@@ -77,6 +78,13 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
         state, after, due_ms = OrderState(run.job.subject), "", max(now + PAUSE_MS, began_ms + ROUND_MS)
         began_ms = due_ms
     following = jobs.put(
-        RECONCILE_JOB, run.job.subject, due_ms=due_ms, traceparent="", began_ms=began_ms, after=after, state=state
+        Service.ORDERS,
+        RECONCILE_JOB,
+        run.job.subject,
+        due_ms=due_ms,
+        traceparent="",
+        began_ms=began_ms,
+        after=after,
+        state=state,
     )
     await run.finish(success=[following, *asked])

@@ -21,6 +21,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.records import body_of, encode, read_ranges
 
@@ -33,8 +34,8 @@ class OrderNotes:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._personal = personal_data(store)
-        self._audit = AuditLog(store)
+        self._personal = personal_data(store, Service.ORDERS)
+        self._audit = AuditLog(store, Service.ORDERS)
 
     async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Answer:
         """Add a note as a command of `user_id`, who is staff. Raises `Problem`: `not_found`, `too_many_notes`,
@@ -42,7 +43,7 @@ class OrderNotes:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             customer, notes = await self._read(order_id, keys_only=True)
-            if await self._store.get(erased_key(customer)) is not None:
+            if await self._store.get(erased_key(Service.USERS, customer)) is not None:
                 raise Problem("customer_erased", "Nothing more may be noted about this customer's orders")
             if len(notes) >= NOTES_MAX:
                 raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
@@ -51,7 +52,7 @@ class OrderNotes:
             return Attempt(
                 Answer(201, encode(body_of(NoteBody, note)), is_personal=True),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
-                compare=[kvstore.absent(key), kvstore.absent(erased_key(customer))],
+                compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.USERS, customer))],
                 success=[kvstore.Put(key, await self._personal.encode(note, SHOP))],
                 change=Change((customer,), after={"note": note.number}),
             )

@@ -22,7 +22,7 @@ from services.orders.order.records import STATE_INDEX, order_key
 
 
 def _kind_of(key: bytes) -> bytes:
-    return key[: key.index(b"/") + 1]
+    return b"/".join([*key.split(b"/")[:2], b""])
 
 
 # Payments have tokens. Events, parcels and jobs tell what a customer or staff did. So they are not here.

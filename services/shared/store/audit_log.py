@@ -37,6 +37,7 @@ from msgspec import Struct
 import kvstore
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.sealing import Personal, outline
 from services.shared.store.sessions import session_ended, session_key
@@ -44,8 +45,6 @@ from services.shared.store.sessions import session_ended, session_key
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
 TEXT_CHARS_MAX: Final = 200  # enough to recognise a text
 _LEASE_FILLS_S: Final = 24 * 3600.0
-
-AUDIT: Final = b"audit/"
 
 Fields = dict[str, Any]
 
@@ -139,9 +138,10 @@ def _shortened(value: Any) -> Any:
 class AuditLog:
     """Writes the audit log. `services/users/audit_log.py` reads it."""
 
-    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int] = now_ms) -> None:
+    def __init__(self, store: kvstore.Client, service: Service, clock_ms: Callable[[], int] = now_ms) -> None:
         self._store = store
-        self._personal = personal_data(store)
+        self._service = service
+        self._personal = personal_data(store, service)
         self._clock_ms = clock_ms
         self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S)
 
@@ -162,8 +162,10 @@ class AuditLog:
         entry = self._entry(action, origin, actor, subject, target, details=details or {})
         # Without an actor, the entry is indexed under its subject only. An unknown account costs as many writes.
         users = sorted({subject, actor or subject})
-        keys = [activity_key(user_id, entry.at_ms, entry.id) for user_id in users]
-        return await self._puts(entry, owner_of(entry), keys + (_about_keys(entry, (subject,)) if target else []))
+        keys = [activity_of(self._service, user_id) + _place(entry.at_ms, entry.id) for user_id in users]
+        return await self._puts(
+            entry, owner_of(entry), keys + (_about_keys(self._service, entry, (subject,)) if target else [])
+        )
 
     async def puts_by(self, staff: StaffRequest, change: Change = NO_CHANGE, made: str = "") -> list[kvstore.Put]:
         """Return the writes of an entry about the work of staff, for the transaction that makes the change. The same
@@ -173,7 +175,7 @@ class AuditLog:
         entry = self._entry(
             staff.action, staff.origin, staff.user_id, subject, target, before=change.before, after=change.after
         )
-        return await self._puts(entry, SHOP, _about_keys(entry, change.customers))
+        return await self._puts(entry, SHOP, _about_keys(self._service, entry, change.customers))
 
     async def append(self, action: str, origin: Origin, subject: int, *, actor: int | None = None) -> None:
         """Write an entry about an account in a transaction of its own."""
@@ -202,7 +204,9 @@ class AuditLog:
         """Return the writes of an entry. `owner` is the user whose key encrypts the network address, or `SHOP`."""
         lease = await self._lease.take(1 + len(index_keys))
         return [
-            kvstore.Put(audit_key(entry.at_ms, entry.id), await self._personal.encode(entry, owner), lease=lease),
+            kvstore.Put(
+                audit_key(self._service, entry.at_ms, entry.id), await self._personal.encode(entry, owner), lease=lease
+            ),
             *(kvstore.Put(key, b"", lease=lease) for key in index_keys),
         ]
 
@@ -217,27 +221,28 @@ def outline_entry(value: bytes) -> AuditEntry:
     return outline(AuditEntry, value)
 
 
-def audit_key(at_ms: int, entry_id: str) -> bytes:
-    return AUDIT + _place(at_ms, entry_id)
+def entries_of(service: Service) -> bytes:
+    """Return the prefix of the keys of the entries."""
+    return service.prefix + b"audit/entry/"
 
 
-def activity_of(user_id: int) -> bytes:
+def audit_key(service: Service, at_ms: int, entry_id: str) -> bytes:
+    return entries_of(service) + _place(at_ms, entry_id)
+
+
+def activity_of(service: Service, user_id: int) -> bytes:
     """Return the prefix of the index of an account's events."""
-    return b"activity/%d/" % user_id
+    return b"%baudit/account/%d/" % (service.prefix, user_id)
 
 
-def activity_key(user_id: int, at_ms: int, entry_id: str) -> bytes:
-    return activity_of(user_id) + _place(at_ms, entry_id)
-
-
-def about(thing: str) -> bytes:
+def about(service: Service, thing: str) -> bytes:
     """Return the prefix of the index of staff's work about a thing, such as `orders/12`."""
-    return f"audit-about/{thing}/".encode()
+    return f"{service}/audit/about/{thing}/".encode()
 
 
-def _about_keys(entry: AuditEntry, customers: tuple[int, ...]) -> list[bytes]:
+def _about_keys(service: Service, entry: AuditEntry, customers: tuple[int, ...]) -> list[bytes]:
     things = {f"staff/{entry.actor}", entry.target, *(f"users/{user_id}" for user_id in customers)} - {""}
-    return [about(thing) + _place(entry.at_ms, entry.id) for thing in sorted(things)]
+    return [about(service, thing) + _place(entry.at_ms, entry.id) for thing in sorted(things)]
 
 
 def after_moment(at_ms: int) -> bytes:

@@ -42,10 +42,10 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, AuditLog, Change, StaffRequest
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import encode
 
-ANSWERS: Final = b"idem/"
 KEPT_S: Final = 24 * 3600.0
 _LEASE_FILLS_S: Final = 3600.0
 # An attempt fails only if another request changed one of its few records in the milliseconds since they were read.
@@ -212,13 +212,19 @@ class IdempotentRequest:
         return await self._personal.pseudonym(f"command {self._digest}")
 
 
+def answers_of(service: Service) -> bytes:
+    """Return the prefix of the keys of a service's stored answers."""
+    return service.prefix + b"idem/"
+
+
 class Idempotency:
     """Makes commands from requests, and keeps their records under leases. One per process."""
 
-    def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, store: kvstore.Client, service: Service, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._answers = answers_of(service)
         self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S, clock_s)
-        self._audit = AuditLog(store)
-        self._personal = personal_data(store)
+        self._audit = AuditLog(store, service)
+        self._personal = personal_data(store, service)
 
     async def new(
         self, scope: str, body: Struct | None, path: str, request_id: str, staff: StaffRequest | None = None
@@ -226,5 +232,5 @@ class Idempotency:
         """Return the command that `scope` names. The scope is the caller, the method and path, and the client's key. If
         the caller has the role staff or admin, give `staff`."""
         digest = hashlib.blake2b(_encode_body(body), digest_size=16).hexdigest()
-        key, lease = ANSWERS + scope.encode(), await self._lease.take()
+        key, lease = self._answers + scope.encode(), await self._lease.take()
         return IdempotentRequest(key, digest, lease, path, request_id, staff, self._audit, self._personal)

@@ -1,14 +1,15 @@
-"""The master key: it protects the keys of customers, and is never in the store.
+"""The master key of a service: it protects the service's other keys, and is never in the store.
 
-It is a secret of the deployment (`private_files.py`): the environment variable `CUSTOMER_MASTER_KEY`, or the file with
-this name in `data/secrets`. A new shop makes the file. Copy it to each machine that runs a service, and keep a copy in
-a safe place, but never beside backups. Without it, nobody can read the personal data again.
+Each service has its own. It is a secret of the deployment (`private_files.py`): the environment variable
+`USERS_MASTER_KEY` or `ORDERS_MASTER_KEY`, or the file with this name in `data/secrets`. A new shop makes the file. Copy
+it to each machine that runs this service, and keep a copy in a safe place, but never beside backups. Without it, nobody
+can read the service's personal data again.
 
 The secret may have several keys, with blanks or line ends between them. The first one is the present key. The others
-are old, and only needed until `python -m services rotate-master-key` has run.
+are old, and only needed until `rotate-master-key` has run.
 
-A key management service (KMS) can keep the key instead. Then `CUSTOMER_KEY_SERVICE` names a function, as
-`module:function`, that returns your `MasterKey`. It is asked once when a process starts.
+A key management service (KMS) can keep the key instead. Then `USERS_KEY_SERVICE` or `ORDERS_KEY_SERVICE` names a
+function, as `module:function`, that returns your `MasterKey`. It is asked once when a process starts.
 """
 
 from __future__ import annotations
@@ -22,10 +23,12 @@ from typing import Final, Protocol, cast
 
 import kvstore
 from services.shared.private_files import new_file, secret, secret_file, sync_directory, variable
+from services.shared.store.owners import Service
 from services.shared.store.sealing import DataKey, Unreadable
 
-MASTER_KEY: Final = "CUSTOMER_MASTER_KEY"
-KEY_SERVICE: Final = "CUSTOMER_KEY_SERVICE"
+# The names of the settings of each service.
+MASTER_KEY: Final = {service: f"{service.name}_MASTER_KEY" for service in Service}
+KEY_SERVICE: Final = {service: f"{service.name}_KEY_SERVICE" for service in Service}
 _CHARS_MIN: Final = 32  # ours have 192 random bits
 _NAME_BYTES: Final = 8
 
@@ -44,12 +47,13 @@ class MasterKey(Protocol):
 class SecretMasterKey:
     """A master key from the deployment's secrets. A wrapped text begins with the name of its key, which is a hash."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, service: Service, text: str) -> None:
         """Raises `kvstore.StartupError` if a key is too short."""
+        self._service = service
         keys = text.split()
         if not keys or min(map(len, keys)) < _CHARS_MIN:
             raise kvstore.StartupError(
-                f"{MASTER_KEY} needs keys of at least {_CHARS_MIN} random characters", code="wrong_master_key"
+                f"{MASTER_KEY[service]} needs keys of at least {_CHARS_MIN} random characters", code="wrong_master_key"
             )
         # The text is random, so it needs no slow hash.
         self._keys = {
@@ -69,24 +73,24 @@ class SecretMasterKey:
             return self._keys[name].decrypt(wrapped[_NAME_BYTES:])
         except KeyError:
             here = ", ".join(known.hex() for known in self._keys)
-            why = f"the store's personal data needs the master key {name.hex()}, and {MASTER_KEY} has {here}"
+            why = f"the personal data needs the master key {name.hex()}, and {MASTER_KEY[self._service]} has {here}"
         except Unreadable:
             why = "the record of the shop's keys is damaged"
-        raise _wrong(why)
+        raise _wrong(self._service, why)
 
 
-def _wrong(why: str) -> kvstore.StartupError:
-    place = secret_file(MASTER_KEY)
-    cure = f"copy the master key from a machine where the services work, or from your safe place, to {place}"
+def _wrong(service: Service, why: str) -> kvstore.StartupError:
+    place = secret_file(MASTER_KEY[service])
+    cure = f"copy the master key from a machine where the service works, or from your safe place, to {place}"
     return kvstore.StartupError(f"{why}: {cure}", code="wrong_master_key")
 
 
-def add_master_key() -> Path | None:
+def add_master_key(service: Service) -> Path | None:
     """Make a new master key, and write it before the old ones into the file of the secret. Return the file. Return None
     if the key is not in this file: then you change it where it is. Raises `kvstore.StartupError`."""
-    if variable(KEY_SERVICE) or variable(MASTER_KEY):
+    if variable(KEY_SERVICE[service]) or variable(MASTER_KEY[service]):
         return None
-    path, old = secret_file(MASTER_KEY), secret(MASTER_KEY)
+    path, old = secret_file(MASTER_KEY[service]), secret(MASTER_KEY[service])
     draft = path.with_name(f".{path.name}.new")
     with new_file(draft) as file:
         file.write(f"{secrets.token_urlsafe(32)}\n{old}\n".encode())
@@ -96,21 +100,17 @@ def add_master_key() -> Path | None:
     return path
 
 
-def _is_missing() -> bool:
-    """Return whether the deployment has no master key yet."""
-    return not (variable(KEY_SERVICE) or variable(MASTER_KEY) or secret_file(MASTER_KEY).exists())
-
-
-def open_master_key(*, may_make: bool) -> MasterKey:
-    """Return the deployment's master key. With `may_make`, a missing one is made. Raises `kvstore.StartupError`."""
-    service = variable(KEY_SERVICE)
-    if not service:
-        if _is_missing() and not may_make:
-            raise _wrong(f"the store's personal data needs its master key, and {MASTER_KEY} is missing")
-        return SecretMasterKey(secret(MASTER_KEY))
+def open_master_key(service: Service, *, may_make: bool) -> MasterKey:
+    """Return a service's master key. With `may_make`, a missing one is made. Raises `kvstore.StartupError`."""
+    name, function = MASTER_KEY[service], variable(KEY_SERVICE[service])
+    if not function:
+        if not (may_make or variable(name) or secret_file(name).exists()):
+            raise _wrong(service, f"the personal data needs its master key, and {name} is missing")
+        return SecretMasterKey(service, secret(name))
     try:
-        return cast(MasterKey, pkgutil.resolve_name(service)())
+        return cast(MasterKey, pkgutil.resolve_name(function)())
     except (ImportError, AttributeError, ValueError) as error:
         raise kvstore.StartupError(
-            f"cannot load {service!r} of {KEY_SERVICE}, which must be module:function: {error}", code="no_such_function"
+            f"cannot load {function!r} of {KEY_SERVICE[service]}, which must be module:function: {error}",
+            code="no_such_function",
         ) from None

@@ -1,13 +1,16 @@
 """Personal data: encrypted in the store, with a key for each customer.
 
-    personal = personal_data(store)
+    personal = personal_data(store, Service.USERS)
     value = await personal.encode(address, user_id)  # `Personal` fields are encrypted (`sealing.py`)
     address = await personal.decode(Address, value)
 
 | key | holds |
 |---|---|
-| `shop-keys` | `ShopKeys`: keys of the shop, encrypted with the master key (`master_keys.py`) |
-| `customer-key/{user}` | `CustomerKey`: the key of a customer, encrypted with one of the shop's keys |
+| `{service}/keys` | `ShopKeys`: the service's own keys, encrypted with its master key (`master_keys.py`) |
+| `{service}/first-start` | nothing: the service has had keys. If they are lost, it does not make new ones |
+| `{service}/customer-key/{user}` | `CustomerKey`: the key of a customer, encrypted with one of the service's keys |
+
+Each service has its own keys. So one service cannot read the personal data of another, even from a backup.
 
 **Erasure.** The transaction that erases an account deletes the customer's key. From then on, nobody can read what was
 encrypted with it, wherever a copy is. Other processes forget the key within `KEPT_S`. They cannot write anything with
@@ -20,7 +23,7 @@ addresses of orders, the network addresses of staff and of strangers. So an orde
 **Pseudonyms.** Keys of records hold no email, but its HMAC with a key of the shop. They hold no network address, but
 its encryption by AES-SIV, which always gives the same text.
 
-**The beginning.** The first process that meets a store without accounts makes the shop's keys. Each process reads them
+**The beginning.** The first process that meets a new store makes its service's keys. Each process reads them
 again every `POLL_EVERY_S`.
 
 **After a restore**, a backup may hold keys of customers whose accounts were erased since. So the keys of customers are
@@ -53,11 +56,11 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import open_master_key
+from services.shared.store.owners import Service
 from services.shared.store.records import encode, record_of
 from services.shared.store.sealing import KEY_BYTES, DataKey, R, Sealed, is_blank, seal, sealed_part, unseal
 
 SHOP: Final = 0
-SHOP_KEYS: Final = b"shop-keys"
 POLL_EVERY_S: Final = 60.0
 KEPT_S: Final = 60.0
 _KEPT_MAX: Final = 10_000  # customers, some 4 MB
@@ -109,29 +112,35 @@ _decode_customer_key: Final = msgspec.json.Decoder(CustomerKey).decode
 _decode_secrets: Final = msgspec.msgpack.Decoder(_Secrets).decode
 _encode_secrets: Final = msgspec.msgpack.Encoder().encode
 
-_all: Final[weakref.WeakKeyDictionary[kvstore.Client, PersonalData]] = weakref.WeakKeyDictionary()
+_all: Final = {service: weakref.WeakKeyDictionary[kvstore.Client, "PersonalData"]() for service in Service}
 
 
-def customer_key(user_id: int) -> bytes:
-    return b"customer-key/%d" % user_id
+def keys_key(service: Service) -> bytes:
+    """Return the key of the record with a service's own keys."""
+    return service.prefix + b"keys"
 
 
-def key_reads(*user_ids: int) -> list[kvstore.Range]:
+def customer_key(service: Service, user_id: int) -> bytes:
+    return b"%bcustomer-key/%d" % (service.prefix, user_id)
+
+
+def key_reads(service: Service, *user_ids: int) -> list[kvstore.Range]:
     """Return the reads of customers' keys. The first one tells whether the store was restored. Make all of them in one
     transaction."""
-    return [kvstore.Range(SHOP_KEYS, keys_only=True), *(kvstore.Range(customer_key(user_id)) for user_id in user_ids)]
+    of_customers = (kvstore.Range(customer_key(service, user_id)) for user_id in user_ids)
+    return [kvstore.Range(keys_key(service), keys_only=True), *of_customers]
 
 
-def erased_key(user_id: int) -> bytes:
-    """Return the key of the mark that an account was erased. `services/users/records.py` has its record."""
-    return b"erased-user/%d" % user_id
+def erased_key(service: Service, user_id: int) -> bytes:
+    """Return the key of a service's mark that an account was erased."""
+    return b"%berased-user/%d" % (service.prefix, user_id)
 
 
-def personal_data(store: kvstore.Client) -> PersonalData:
-    """Return the keys for a store. All parts of a process that use the same client share them."""
-    found = _all.get(store)
+def personal_data(store: kvstore.Client, service: Service) -> PersonalData:
+    """Return the keys of a service. All parts of a process that use the same client share them."""
+    found = _all[service].get(store)
     if found is None:
-        found = _all[store] = PersonalData(store)
+        found = _all[service][store] = PersonalData(store, service)
     return found
 
 
@@ -139,10 +148,17 @@ class PersonalData:
     """Encrypts and decrypts personal data. Get it with `personal_data`."""
 
     def __init__(
-        self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic, *, ignores_lock: bool = False
+        self,
+        store: kvstore.Client,
+        service: Service,
+        clock_s: Callable[[], float] = time.monotonic,
+        *,
+        ignores_lock: bool = False,
     ) -> None:
         """`ignores_lock` is for the code that erases accounts again after a restore."""
         self._store = weakref.proxy(store)  # otherwise `_all` would keep the client for ever
+        self._service = service
+        self._keys_key = keys_key(service)
         self._ignores_lock = ignores_lock
         self._clock_s = clock_s
         self._keys: _Keys | None = None
@@ -222,7 +238,7 @@ class PersonalData:
     async def new_key(self, user_id: int) -> list[kvstore.Put]:
         """Make the key of a new account. Returns its write, for the transaction that creates the account."""
         keys = await self._shop_keys()
-        key, put = _new_key(keys, user_id)
+        key, put = _new_key(self._service, keys, user_id)
         self._keep(key)  # nobody else knows this user yet
         return [put]
 
@@ -241,9 +257,12 @@ class PersonalData:
             known = (await self._load({owner}))[owner]
             if known is not None:
                 return known
-            made, put = _new_key(keys, owner)
-            free = [kvstore.absent(customer_key(owner)), kvstore.absent(erased_key(owner))]
-            result = await self._store.txn(free, [put], [kvstore.Range(erased_key(owner))])
+            made, put = _new_key(self._service, keys, owner)
+            free = [
+                kvstore.absent(customer_key(self._service, owner)),
+                kvstore.absent(erased_key(self._service, owner)),
+            ]
+            result = await self._store.txn(free, [put], [kvstore.Range(erased_key(self._service, owner))])
             if result.succeeded:
                 self._keep(made)
                 return made
@@ -262,7 +281,7 @@ class PersonalData:
         known[SHOP] = keys.shop
         missing = [owner for owner in missing if owner != SHOP]
         if missing:
-            found = (await self._store.txn(success=key_reads(*missing))).ranges
+            found = (await self._store.txn(success=key_reads(self._service, *missing))).ranges
             taken = await self._take(keys, missing, found)
             if taken is None:
                 raise Problem("store_unavailable", _LOCKED)
@@ -304,7 +323,7 @@ class PersonalData:
 
     async def poll(self) -> None:
         """Read the shop's keys now. A new store gets its keys. Raises `kvstore.StartupError` if the master key is
-        missing or wrong, or if the store has accounts but no keys."""
+        missing or wrong, or if the store has lost the keys."""
         self._polled_s = float("-inf")
         await self._shop_keys()
 
@@ -321,7 +340,7 @@ class PersonalData:
         read the data any more when the operator deletes the old key."""
         keys = await self._shop_keys()
         was = keys.stored.wrapped
-        wrapped = await _wrapped_again(was) if keys.are_locked else was
+        wrapped = await _wrapped_again(self._service, was) if keys.are_locked else was
         await self._rewrite(
             lambda stored: msgspec.structs.replace(stored, wrapped=wrapped) if stored.wrapped == was else stored,
             unlocks=True,
@@ -337,7 +356,7 @@ class PersonalData:
         """Encrypt the shop's keys with the present master key. Nothing else has to change. Call `check_unlocked`
         before."""
         assert self._keys is not None
-        wrapped = await open_master_key(may_make=False).wrap(_encode_secrets(self._keys.secrets))
+        wrapped = await open_master_key(self._service, may_make=False).wrap(_encode_secrets(self._keys.secrets))
         await self._rewrite(lambda stored: msgspec.structs.replace(stored, wrapped=wrapped))
 
     async def _rewrite(self, change: Callable[[ShopKeys], ShopKeys], *, unlocks: bool = False) -> None:
@@ -345,11 +364,11 @@ class PersonalData:
         but `unlock` have to wait. Raises `Problem` `store_unavailable`."""
 
         async def body(txn: kvstore.Transaction) -> None:
-            found = await txn.range(SHOP_KEYS)
+            found = await txn.range(self._keys_key)
             for record in found.records:
                 if _are_locked(found) and not unlocks:
                     raise Problem("store_unavailable", _LOCKED)
-                txn.put(SHOP_KEYS, encode(change(decode_shop_keys(record.value))))
+                txn.put(self._keys_key, encode(change(decode_shop_keys(record.value))))
 
         await self._store.run_transaction(body)
         await self.poll()
@@ -366,15 +385,15 @@ class PersonalData:
 
     async def _read(self) -> _Keys:
         self._of_customers.expire()  # some of these customers may be erased by now
-        found = await self._store.range(SHOP_KEYS)
+        found = await self._store.range(self._keys_key)
         if not found.records or _are_locked(found):
             self._of_customers.clear()  # the restored store may not have these keys
         if not found.records:
             await self._make_shop_keys()
-            found = await self._store.range(SHOP_KEYS)
+            found = await self._store.range(self._keys_key)
         if not found.records:
             raise kvstore.StartupError(
-                f"the store has accounts, but not the record {SHOP_KEYS.decode()} with their keys: restore a backup "
+                f"the store has lost the record {self._keys_key.decode()} with its keys: restore a backup "
                 "that has it, or start with an empty store"
             )
         stored, are_locked = decode_shop_keys(found.records[0].value), _are_locked(found)
@@ -383,36 +402,30 @@ class PersonalData:
             # A new master key changes only `wrapped`. So this process goes on, even if it cannot read that key yet.
             if known.wrapped == stored.wrapped or known.created_ms == stored.created_ms:
                 return self._keys._replace(stored=stored, are_locked=are_locked)
-        made = _decode_secrets(await open_master_key(may_make=False).unwrap(stored.wrapped))
+        made = _decode_secrets(await open_master_key(self._service, may_make=False).unwrap(stored.wrapped))
         hiding = AESSIV(hmac.digest(made.names, b"hide", "sha512"))
         return _Keys(made, DataKey(SHOP, made.shop), hiding, HMAC(made.names, SHA256()), stored, are_locked)
 
     async def _make_shop_keys(self) -> None:
-        """Write the shop's keys into a store that has none, unless it has accounts that other keys may protect."""
+        """Write the service's keys into a store that has none. Do nothing if it had keys before: records need those."""
+        mark = self._service.prefix + b"first-start"
         if self._keys is not None:
             # The store was restored from a backup that is older than these keys. New records need them already.
             wrapped = self._keys.stored.wrapped
-        elif await self._is_new():
+        elif await self._store.get(mark) is None:
             made = _Secrets(*(secrets.token_bytes(KEY_BYTES) for _ in range(3)))
-            wrapped = await open_master_key(may_make=True).wrap(_encode_secrets(made))
+            wrapped = await open_master_key(self._service, may_make=True).wrap(_encode_secrets(made))
         else:
             return
-        await self._store.txn(
-            [kvstore.absent(SHOP_KEYS)], [kvstore.Put(SHOP_KEYS, encode(ShopKeys(wrapped, now_ms())))]
-        )
-
-    async def _is_new(self) -> bool:
-        """Return whether nobody has ever had an account. Then nobody has ordered anything either."""
-        kinds = b"user-email/", b"erased-user/"  # all services may read these
-        one_each = [kvstore.Range(one, kvstore.prefix_end(one), 1, keys_only=True) for one in kinds]
-        return not any(map(record_of, (await self._store.txn(success=one_each)).ranges))
+        puts = [kvstore.Put(self._keys_key, encode(ShopKeys(wrapped, now_ms()))), kvstore.Put(mark, b"")]
+        await self._store.txn([kvstore.absent(self._keys_key)], puts)
 
 
-async def _wrapped_again(wrapped: bytes) -> bytes:
+async def _wrapped_again(service: Service, wrapped: bytes) -> bytes:
     """Return the shop's keys, encrypted with the present master key. If this process does not know the key that they
     are encrypted with, return them as they are: its present key may be older."""
     try:
-        master_key = open_master_key(may_make=False)
+        master_key = open_master_key(service, may_make=False)
         return await master_key.wrap(await master_key.unwrap(wrapped))
     except Exception as error:  # a key service may raise anything, and customers must not stay locked out
         log.warning("the shop's keys stay under the master key of the backup", error=str(error))
@@ -420,14 +433,14 @@ async def _wrapped_again(wrapped: bytes) -> bytes:
 
 
 def _are_locked(shop_keys: kvstore.RangeResult) -> bool:
-    """Return whether customers' keys are locked. `shop_keys` is the result of a read of `SHOP_KEYS`."""
+    """Return whether customers' keys are locked. `shop_keys` is the result of a read of `keys_key`."""
     return any(map(shop_keys.is_from_backup, shop_keys.records))
 
 
-def _new_key(keys: _Keys, user_id: int) -> tuple[DataKey, kvstore.Put]:
+def _new_key(service: Service, keys: _Keys, user_id: int) -> tuple[DataKey, kvstore.Put]:
     secret = secrets.token_bytes(KEY_BYTES)
     wrapped = DataKey(user_id, keys.secrets.customers).encrypt(secret)
-    return DataKey(user_id, secret), kvstore.Put(customer_key(user_id), encode(CustomerKey(wrapped)))
+    return DataKey(user_id, secret), kvstore.Put(customer_key(service, user_id), encode(CustomerKey(wrapped)))
 
 
 def _unwrapped(keys: _Keys, user_id: int, found: kvstore.Record) -> DataKey:

@@ -17,7 +17,7 @@ from services.shared.problems import Problem
 
 def sessions_of(user_id: int) -> bytes:
     """Return the prefix of the keys of a user's sessions."""
-    return b"session/%d/" % user_id
+    return b"users/session/%d/" % user_id
 
 
 def session_key(user_id: int, session_id: str) -> bytes:

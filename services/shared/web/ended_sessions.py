@@ -1,6 +1,6 @@
 """Recently ended sessions: their access tokens are refused, although these have not expired yet.
 
-| key | value |
+| key, after `users/` | value |
 |---|---|
 | `ended-session/{milliseconds, 16 digits}/{session}` | empty. A lease deletes it when the last token has expired |
 
@@ -25,7 +25,7 @@ from typing import Final
 import kvstore
 from services.shared.store.ids import now_ms
 
-ENDED: Final = b"ended-session/"
+ENDED: Final = b"users/ended-session/"
 POLL_EVERY_S: Final = 5.0
 AGE_MAX_S: Final = 10.0
 ALL_EVERY_S: Final = 60.0

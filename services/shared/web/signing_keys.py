@@ -36,8 +36,8 @@ CURRENT_AGE_S: Final = 60.0
 SIGNS_S: Final = 24 * 3600.0
 OLD_KEPT_S: Final = 2 * CURRENT_AGE_S + 610.0  # a token lives for 600 s, and clocks may differ by 10 s
 
-KEY_PREFIX: Final = b"signing-key/"
-CURRENT_KEY: Final = b"signing-key-current"
+KEY_PREFIX: Final = b"users/signing-key/"
+CURRENT_KEY: Final = b"users/signing-key-current"
 
 Also = Callable[[kvstore.Transaction, str], Awaitable[None]]
 

@@ -12,11 +12,12 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt
 from services.shared.store.ids import Timestamp, timestamp
+from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode
 from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, get, post
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
-from services.shared.work.jobs import JOBS, PARKED, ParkedJob, given_back, parked_key, read_parked
+from services.shared.work.jobs import ParkedJob, given_back, jobs_of, parked_key, parked_of, read_parked
 from services.shared.work.waiting import due, run_now, waiting
 
 JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
@@ -61,8 +62,9 @@ class DueJobsBody(Struct, frozen=True):
 
 
 class WorkEndpoints:
-    def __init__(self, store: kvstore.Client) -> None:
+    def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._store = store
+        self._service = service
 
     @get("/v1/parked-jobs", {200: Page[ParkedJobBody]}, access=Access.STAFF)
     async def list_parked_jobs(self, call: Call, query: PageQuery) -> web.Response:
@@ -70,8 +72,8 @@ class WorkEndpoints:
 
         A parked job is background work that failed and needs a person. Ordered by kind and subject.
         """
-        page = await page_of(self._store, PARKED, query)
-        return json_response(encode(page.showing(_body(read_parked(record)) for record in page.data)))
+        page = await page_of(self._store, parked_of(self._service), query)
+        return json_response(encode(page.showing(_body(read_parked(self._service, record)) for record in page.data)))
 
     @post("/v1/parked-jobs/{kind}/{subject}/retry", {200: ParkedJobBody}, access=Access.STAFF, idempotent=True)
     async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Answer:
@@ -81,8 +83,8 @@ class WorkEndpoints:
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            record = await self._store.get(parked_key(kind, subject))
-            change = given_back(record) if record is not None else None
+            record = await self._store.get(parked_key(self._service, kind, subject))
+            change = given_back(self._service, record) if record is not None else None
             if change is None:
                 raise Problem("not_found", "There is no such parked job, or this version cannot read it")
             parked, compare, success = change
@@ -96,7 +98,7 @@ class WorkEndpoints:
 
         Workers usually take a job within a moment. If `due_since` is long ago, no worker runs, or there are too few.
         """
-        found, has_more = await due(self._store)
+        found, has_more = await due(self._store, self._service)
         since = timestamp(min(max(job.due_ms, job.created_ms) for job in found)) if found else None
         return json_response(encode(DueJobsBody(len(found), has_more, since)))
 
@@ -107,8 +109,9 @@ class WorkEndpoints:
         A waiting job is background work that failed and will be tried again. The next one comes first. A page may have
         fewer jobs than `limit`, or none, though more follow. `has_more` tells.
         """
-        found = await waiting(self._store, JOBS + after_cursor(query.starting_after), query.limit)
-        cursor = cursor_of(found.last.removeprefix(JOBS)) if found.last else None
+        queue = jobs_of(self._service)
+        found = await waiting(self._store, self._service, queue + after_cursor(query.starting_after), query.limit)
+        cursor = cursor_of(found.last.removeprefix(queue)) if found.last else None
         page = Page([body_of(WaitingJobBody, job) for job in found.jobs], cursor is not None, cursor)
         return json_response(encode(page))
 
@@ -119,7 +122,12 @@ class WorkEndpoints:
         If it fails again, the pause after that is as long as it would have been.
         """
         return await run_now(
-            self._store, call.command, kind, subject, lambda job: Answer(200, encode(body_of(WaitingJobBody, job)))
+            self._store,
+            self._service,
+            call.command,
+            kind,
+            subject,
+            lambda job: Answer(200, encode(body_of(WaitingJobBody, job))),
         )
 
 

@@ -5,18 +5,16 @@ not paid by then, a worker lets it expire.
 
 | key | holds |
 |---|---|
-| `job/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: work that may begin at that time |
-| `job-{queue}/{due}/{kind}/{subject}` | the same, for a service that has workers of its own |
-| `claim/{kind}/{subject}` | nothing: a worker is doing the job. The key ends with the worker's lease |
-| `parked/{kind}/{subject}` | `ParkedJob`: work that failed for good and needs a person |
+| `{service}/job/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: work that may begin at that time |
+| `{service}/claim/{kind}/{subject}` | nothing: a worker is doing the job. The key ends with the worker's lease |
+| `{service}/parked/{kind}/{subject}` | `ParkedJob`: work that failed for good and needs a person |
 
 **Writing a job.** The transaction that makes the work necessary also writes the job (`put`). So the job exists if
 and only if its cause does. Its kind and subject name it (`expire`, `12`), so the same cause cannot create it twice. A
 webhook asks for an attempt now, though the same work may be due later anyway. Its job has `once`: it gets one attempt,
 and is dropped if that fails. It has a key without a time, so all webhooks for it share one job.
 
-**Queues.** A worker reads one queue. So it never meets jobs that only another service's workers can do. Each kind
-belongs to one queue.
+**Queues.** Each service has its own queue. Only its own workers read it, and no other service can write a job into it.
 
 **Doing a job**
 1. The worker creates the claim. The transaction compares that there is no claim, and that the job has not changed. Its
@@ -52,12 +50,9 @@ from msgspec import Struct
 
 import kvstore
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.refusals import is_passing
 from services.shared.web import tracing
-
-JOBS: Final = b"job/"
-CLAIMS: Final = b"claim/"
-PARKED: Final = b"parked/"
 
 # The first attempts follow soon, because the usual cause is a restart. Then one follows every five minutes, for about
 # two hours.
@@ -78,7 +73,7 @@ _DETAIL_CHARS_MAX: Final = 2000  # for a list that staff read; the worker's log 
 
 UNREADABLE: Final = "unreadable"
 _AFTER_QUEUE: Final = re.compile(rb"([0-9]{16})/([!-.0-~]+)/([!-~]+)\Z")
-_NAME: Final = re.compile(rb"parked/([!-.0-~]+)/([!-~]+)\Z")
+_NAME: Final = re.compile(rb"([!-.0-~]+)/([!-~]+)\Z")
 
 
 class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -86,6 +81,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     the last one did. `traceparent` is the trace of the request that caused the job. A job with `once` gets one
     attempt, and is dropped if that fails: another job does the same work later."""
 
+    service: Service
     kind: str
     subject: str
     due_ms: int
@@ -93,13 +89,12 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     arguments: dict[str, Any] = {}
     attempt: int = 0
     code: str = ""
-    queue: str = ""
     traceparent: str = ""
     once: bool = False
 
     @property
     def key(self) -> bytes:
-        return job_key(self.kind, self.subject, self.due_ms, self.queue)
+        return job_key(self.service, self.kind, self.subject, self.due_ms)
 
 
 class ParkedJob(Struct, frozen=True, tag_field="v", tag=1):
@@ -155,18 +150,26 @@ decode_parked = msgspec.json.Decoder(ParkedJob).decode
 _encode = msgspec.json.Encoder().encode
 
 
-def jobs_of(queue: str) -> bytes:
-    """Return the prefix of the keys of a queue's jobs."""
-    return f"job-{queue}/".encode() if queue else JOBS
+def jobs_of(service: Service) -> bytes:
+    """Return the prefix of the keys of a service's queue."""
+    return service.prefix + b"job/"
 
 
-def job_at(key: bytes, queue: str = "") -> Job | None:
+def claims_of(service: Service) -> bytes:
+    return service.prefix + b"claim/"
+
+
+def parked_of(service: Service) -> bytes:
+    return service.prefix + b"parked/"
+
+
+def job_at(service: Service, key: bytes) -> Job | None:
     """Return a job with the fields that its key tells, or None if this is not the key of a job."""
-    match = _AFTER_QUEUE.match(key, len(jobs_of(queue)))
+    match = _AFTER_QUEUE.match(key, len(jobs_of(service)))
     if match is None:
         return None
     due_ms = int(match[1])
-    return Job(match[2].decode(), match[3].decode(), due_ms, due_ms, queue=queue)
+    return Job(service, match[2].decode(), match[3].decode(), due_ms, due_ms)
 
 
 def read_job(record: kvstore.Record) -> Job | None:
@@ -178,27 +181,29 @@ def read_job(record: kvstore.Record) -> Job | None:
     return job if job.key == record.key else None
 
 
-def read_parked(record: kvstore.Record) -> ParkedJob:
+def read_parked(service: Service, record: kvstore.Record) -> ParkedJob:
     """Return the parked job of a record. If this version cannot read the record, the code is `UNREADABLE`, and the
     job cannot be given back."""
     try:
         return decode_parked(record.value)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        match = _NAME.match(record.key)
+        match = _NAME.match(record.key, len(parked_of(service)))
         kind, subject = (match[1].decode(), match[2].decode()) if match is not None else ("", "")
-        return ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The record of the parked job cannot be read", 0)
+        return ParkedJob(
+            Job(service, kind, subject, 0, 0), UNREADABLE, "The record of the parked job cannot be read", 0
+        )
 
 
-def job_key(kind: str, subject: str, due_ms: int, queue: str = "") -> bytes:
-    return b"%b%016d/%b" % (jobs_of(queue), due_ms, _name(kind, subject))
+def job_key(service: Service, kind: str, subject: str, due_ms: int) -> bytes:
+    return b"%bjob/%016d/%b" % (service.prefix, due_ms, _name(kind, subject))
 
 
 def put(
+    service: Service,
     kind: str,
     subject: str,
     *,
     due_ms: int | None = None,
-    queue: str = "",
     traceparent: str | None = None,
     once: bool = False,
     **arguments: Any,
@@ -210,13 +215,13 @@ def put(
     now = now_ms()
     trace = tracing.traceparent() if traceparent is None else traceparent
     due = 0 if once else now if due_ms is None else due_ms
-    return _put(Job(kind, subject, due, now, arguments, queue=queue, traceparent=trace, once=once))
+    return _put(Job(service, kind, subject, due, now, arguments, traceparent=trace, once=once))
 
 
-def cancel(kind: str, subject: str, due_ms: int, queue: str = "") -> kvstore.Delete:
+def cancel(service: Service, kind: str, subject: str, due_ms: int) -> kvstore.Delete:
     """Return the delete of a job, for the transaction that makes the job needless. If a worker has begun it already,
     its handler finds out that nothing is left to do."""
-    return kvstore.Delete(job_key(kind, subject, due_ms, queue))
+    return kvstore.Delete(job_key(service, kind, subject, due_ms))
 
 
 def move(job: Job, due_ms: int) -> tuple[Job, list[kvstore.Operation]]:
@@ -251,7 +256,7 @@ class JobRun:
         self.chance: Callable[[], float] = random.random
         self._store = store
         self._revision = revision
-        self._claim = CLAIMS + _name(job.kind, job.subject)
+        self._claim = _claim_key(job)
         self._token = token
         self.job = job
         self.is_ended = False
@@ -263,7 +268,7 @@ class JobRun:
 
         A claim that is already under this lease is used again: it is left from a request to which the store did not
         answer. So never call this for a job that this worker is doing."""
-        claim = CLAIMS + _name(job.kind, job.subject)
+        claim = _claim_key(job)
         result = await store.txn(
             compare=[
                 kvstore.absent(claim),
@@ -290,7 +295,7 @@ class JobRun:
         """End the job and write `success` in the same transaction. A parked job of the same name ends as well. Return
         False if one of `compare` does not hold: then nothing has changed, and the caller reads and decides again.
         Raises `ClaimLost`."""
-        parked = kvstore.Delete(PARKED + _name(self.job.kind, self.job.subject))
+        parked = kvstore.Delete(parked_key(self.job.service, self.job.kind, self.job.subject))
         return await self._end(compare or [], [parked, *(success or [])])
 
     async def again(self, code: str, after_s: float | None = None, detail: str = "") -> Ending:
@@ -309,7 +314,7 @@ class JobRun:
         job = self.job
         if job.once:
             return await self._postpone(code)
-        key = PARKED + _name(job.kind, job.subject)
+        key = parked_key(job.service, job.kind, job.subject)
         parked = kvstore.Put(key, _encode(ParkedJob(job, code, detail[:_DETAIL_CHARS_MAX], now_ms())))
         attempts_max, why = ATTEMPTS_MAX + _PARKINGS_MAX, "somebody else changed the order each time"
         for _ in range(_PARKINGS_MAX):
@@ -374,13 +379,17 @@ class JobRun:
 
 async def release_claim(store: kvstore.Client, job: Job, lease: int) -> None:
     """Delete the claim of a job if it is under the worker's `lease`."""
-    claim = CLAIMS + _name(job.kind, job.subject)
+    claim = _claim_key(job)
     is_ours = kvstore.Compare(claim, kvstore.Target.LEASE, kvstore.Relation.EQUAL, lease)
     await store.txn(compare=[is_ours], success=[kvstore.Delete(claim)])
 
 
-def parked_key(kind: str, subject: str) -> bytes:
-    return PARKED + _name(kind, subject)
+def _claim_key(job: Job) -> bytes:
+    return claims_of(job.service) + _name(job.kind, job.subject)
+
+
+def parked_key(service: Service, kind: str, subject: str) -> bytes:
+    return parked_of(service) + _name(kind, subject)
 
 
 async def park_unread(
@@ -391,7 +400,7 @@ async def park_unread(
     Return False if nothing was changed: the job has changed, another worker has claimed it, or a comparison of
     `also_parked` failed. Raises `kvstore.Refused` if the store refuses the writes."""
     compare, also = await also_parked(job, UNREADABLE) if also_parked is not None else ([], [])
-    claim = CLAIMS + _name(job.kind, job.subject)
+    claim = _claim_key(job)
     parked = ParkedJob(job, UNREADABLE, "This version of the worker cannot read the job", now_ms(), record.value)
     result = await store.txn(
         compare=[
@@ -401,17 +410,19 @@ async def park_unread(
         ],
         success=[
             kvstore.Delete(record.key),
-            kvstore.Put(PARKED + _name(job.kind, job.subject), _encode(parked)),
+            kvstore.Put(parked_key(job.service, job.kind, job.subject), _encode(parked)),
             *also,
         ],
     )
     return result.succeeded
 
 
-def given_back(record: kvstore.Record) -> tuple[ParkedJob, list[kvstore.Compare], list[kvstore.Operation]] | None:
+def given_back(
+    service: Service, record: kvstore.Record
+) -> tuple[ParkedJob, list[kvstore.Compare], list[kvstore.Operation]] | None:
     """Return a parked job, and the comparisons and writes that give it back to the workers as if it were new. Return
     None if this version cannot read the record."""
-    parked = read_parked(record)
+    parked = read_parked(service, record)
     if parked.code == UNREADABLE and not parked.unread:
         return None
     if parked.unread:
@@ -421,12 +432,12 @@ def given_back(record: kvstore.Record) -> tuple[ParkedJob, list[kvstore.Compare]
     return parked, [kvstore.unchanged(record.key, record.mod_revision)], [kvstore.Delete(record.key), job]
 
 
-async def unpark(store: kvstore.Client, kind: str, subject: str) -> ParkedJob | None:
+async def unpark(store: kvstore.Client, service: Service, kind: str, subject: str) -> ParkedJob | None:
     """Give a parked job back to the workers as if it were new, and return it as it was parked. Return None if there is
     no such job, or if this version cannot read it."""
     for _ in range(_UNPARK_RACES_MAX):
-        record = await store.get(parked_key(kind, subject))
-        change = given_back(record) if record is not None else None
+        record = await store.get(parked_key(service, kind, subject))
+        change = given_back(service, record) if record is not None else None
         if change is None:
             return None
         parked, compare, success = change

@@ -16,7 +16,8 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import now_ms
-from services.shared.work.jobs import BACKOFF_MAX_S, JOBS, Job, job_key, move, read_job
+from services.shared.store.owners import Service
+from services.shared.work.jobs import BACKOFF_MAX_S, Job, job_key, jobs_of, move, read_job
 
 # Jobs read for one page. They must fit into one result of the store. Among them are the expiry jobs of all orders
 # that wait to be paid.
@@ -34,9 +35,9 @@ class Found(Struct, frozen=True):
     last: bytes
 
 
-async def waiting(store: kvstore.Client, after: bytes, limit: int) -> Found:
+async def waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> Found:
     """Return at most `limit` waiting jobs, from the key `after` on. There may be none, though more follow."""
-    end = _end()
+    end = _end(service)
     if after >= end:
         return Found([], b"")
     found = await store.range(after, end, limit=_SCANNED_MAX)
@@ -50,14 +51,19 @@ async def waiting(store: kvstore.Client, after: bytes, limit: int) -> Found:
     return Found(jobs, found.records[-1].key if found.more else b"")
 
 
-async def due(store: kvstore.Client) -> tuple[list[Job], bool]:
+async def due(store: kvstore.Client, service: Service) -> tuple[list[Job], bool]:
     """Return the first jobs whose time has come, and whether more follow."""
-    found = await store.range(JOBS, job_key("", "", now_ms()), limit=_DUE_MAX)
+    found = await store.range(jobs_of(service), job_key(service, "", "", now_ms()), limit=_DUE_MAX)
     return [job for record in found.records if (job := read_job(record)) is not None], found.more
 
 
 async def run_now(
-    store: kvstore.Client, command: IdempotentRequest, kind: str, subject: str, answer: Callable[[Job], Answer]
+    store: kvstore.Client,
+    service: Service,
+    command: IdempotentRequest,
+    kind: str,
+    subject: str,
+    answer: Callable[[Job], Answer],
 ) -> Answer:
     """Make a waiting job due now, so that the next free worker tries it. `answer` makes the command's answer from the
     changed job.
@@ -66,7 +72,7 @@ async def run_now(
     is due already is not changed. Raises `Problem` `not_found` if no such job is waiting."""
 
     async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-        job, revision = await _failed(store, kind, subject)
+        job, revision = await _failed(store, service, kind, subject)
         now = now_ms()
         moved, operations = move(job, now) if job.due_ms > now else (job, [])
         return Attempt(answer(moved), [kvstore.unchanged(job.key, revision)], operations)
@@ -74,10 +80,10 @@ async def run_now(
     return await command.run(store, prepare)
 
 
-async def _failed(store: kvstore.Client, kind: str, subject: str) -> tuple[Job, int]:
+async def _failed(store: kvstore.Client, service: Service, kind: str, subject: str) -> tuple[Job, int]:
     """Return the waiting job and its revision. Raises `Problem`: `not_found`, `contended`."""
     for _ in range(_RACES_MAX):
-        records = [await store.get(key) for key in await _keys(store, kind, subject)]
+        records = [await store.get(key) for key in await _keys(store, service, kind, subject)]
         if None in records:
             continue
         seen = [(read_job(record), record.mod_revision) for record in records if record is not None]
@@ -88,13 +94,14 @@ async def _failed(store: kvstore.Client, kind: str, subject: str) -> tuple[Job, 
     raise Problem("contended", f"Workers were trying {kind} {subject} each time it was read. Try again")
 
 
-async def _keys(store: kvstore.Client, kind: str, subject: str) -> list[bytes]:
+async def _keys(store: kvstore.Client, service: Service, kind: str, subject: str) -> list[bytes]:
     """Return the keys of the jobs with this kind and subject. Keys begin with the due time, so this reads all keys
     that are due by then. That is fine for a request that a person makes now and then."""
     name = f"/{kind}/{subject}".encode()
-    first = len(JOBS) + 16  # the name follows the 16 digits of the time
-    return [record.key async for record in store.scan(JOBS, _end(), keys_only=True) if record.key[first:] == name]
+    first = len(jobs_of(service)) + 16  # the name follows the 16 digits of the time
+    records = store.scan(jobs_of(service), _end(service), keys_only=True)
+    return [record.key async for record in records if record.key[first:] == name]
 
 
-def _end() -> bytes:
-    return b"%b%016d0" % (JOBS, now_ms() + int(BACKOFF_MAX_S * 1000))
+def _end(service: Service) -> bytes:
+    return b"%b%016d0" % (jobs_of(service), now_ms() + int(BACKOFF_MAX_S * 1000))

@@ -20,6 +20,7 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import forget_lost
+from services.shared.store.owners import Service
 from services.shared.store.refusals import is_passing
 from services.shared.web import tracing
 from services.shared.work.jobs import (
@@ -56,15 +57,15 @@ log = structlog.get_logger("services.work")
 
 
 class Worker:
-    """One worker. `handlers` has a handler for each kind of job. `also_parked` adds writes to the transaction that
-    parks a job."""
+    """One worker of a service. `handlers` has a handler for each kind of job. `also_parked` adds writes to the
+    transaction that parks a job."""
 
     def __init__(
         self,
         store: kvstore.Client,
+        service: Service,
         handlers: Mapping[str, Handler],
         *,
-        queue: str = "",
         lease_s: float = LEASE_S,
         chance: random.Random | None = None,
         also_parked: AlsoParked | None = None,
@@ -72,8 +73,8 @@ class Worker:
     ) -> None:
         self._store = store
         self._handlers = handlers
-        self._queue = queue
-        self._jobs = jobs_of(queue)
+        self._service = service
+        self._jobs = jobs_of(service)
         self._lease_s = lease_s
         self._also_parked = also_parked
         self._chance = chance or random.Random()  # noqa: S311  # for pauses
@@ -150,7 +151,7 @@ class Worker:
         end = kvstore.prefix_end(self._jobs)
         following = await self._store.range(b"%b%016d0" % (self._jobs, now), end, limit=1)
         if following.records:
-            coming = job_at(following.records[0].key, self._queue)
+            coming = job_at(self._service, following.records[0].key)
             if coming is not None:
                 return min(POLL_EVERY_S, max(0.0, (coming.due_ms - now_ms()) / 1000))
         return POLL_EVERY_S
@@ -159,7 +160,7 @@ class Worker:
         """Return the job of a record. If it cannot be read, park it and return None, so that it is not read again."""
         job = read_job(record)
         if job is None:
-            named = job_at(record.key, self._queue)
+            named = job_at(self._service, record.key)
             # Only a person can have written a key that does not name a job. Such a record stays, and is logged each
             # time.
             parked = named is not None and await self._park_unread(record, named)

@@ -21,8 +21,8 @@ from services.tools.audit.findings import Difference, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched
 
-ANSWERS: Final = b"idem/"
-CARTS: Final = b"cart/"
+ANSWERS: Final = b"orders/idem/"
+CARTS: Final = b"orders/cart/"
 ANSWER: Final = declare(
     "answered_order",
     "If a stored answer names an order, payment, refund, shipment or return, that one exists. An order that was placed"
@@ -52,7 +52,7 @@ async def check_answers(view: View) -> int:
             if match is None:
                 continue
             order, kind, number = match.groups()
-            place = f"order/{order}" if kind is None else f"{kind}/{order}/{int(number):06d}"
+            place = f"orders/order/{order}" if kind is None else f"orders/{kind}/{order}/{int(number):06d}"
             named[record.key] = (place.encode(), kind is None)
         answers += len(batch)
         found = await view.get([key for key, _ in named.values()])
@@ -75,7 +75,7 @@ def ordered_cart(case: Case) -> Iterator[Difference]:
     if cart is None or order.state in ENDED_EARLY:
         return
     if cart.state is not CartState.ORDERED or cart.order_id != order.id:
-        yield Difference(b"cart/%d" % cart.id, f"ordered as {order.id}", f"{cart.state}, order {cart.order_id}")
+        yield Difference(b"orders/cart/%d" % cart.id, f"ordered as {order.id}", f"{cart.state}, order {cart.order_id}")
 
 
 @ORDER_CHECKS("cart_lines")
@@ -98,17 +98,17 @@ async def check_carts(view: View) -> int:
             cart = view.decode(decode_cart, record)
             if cart is None:
                 continue
-            if record.key != b"cart/%d" % cart.id:
-                view.findings.add(RECORD_KEY, record.key, f"cart/{cart.id}", record.key.decode(errors="replace"))
+            if record.key != b"orders/cart/%d" % cart.id:
+                view.findings.add(RECORD_KEY, record.key, f"orders/cart/{cart.id}", record.key.decode(errors="replace"))
             if cart.state is CartState.ORDERED:
                 ordered.append(cart)
             elif cart.order_id:
                 view.findings.add("ordered_cart", record.key, "no order", cart.order_id)
-        found = await view.get([b"order/%d" % cart.order_id for cart in ordered])
+        found = await view.get([b"orders/order/%d" % cart.order_id for cart in ordered])
         for cart, order_record in zip(ordered, found, strict=True):
             order = view.decode(decode_order, order_record) if order_record is not None else None
             if order is None or (order.cart_id, order.user_id) != (cart.id, cart.user_id):
                 named = "no order" if order is None else f"an order of cart {order.cart_id} and user {order.user_id}"
                 expected = f"an order of this cart and user {cart.user_id}"
-                view.findings.add("ordered_cart", b"cart/%d" % cart.id, expected, named)
+                view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, named)
     return carts

@@ -105,9 +105,9 @@ class BooksPass:
         self.charges = await self._walk(self._books.charges, lambda entry: entry.charge.id, charge, seen)
         self.refunds = await self._walk(self._books.refunds, lambda entry: entry.id, refund, seen)
         for name in sorted(self._charged):
-            self._findings.add(CHARGE_MISSING, b"payment/" + name.encode(), "a charge on the books", "none")
+            self._findings.add(CHARGE_MISSING, b"orders/payment/" + name.encode(), "a charge on the books", "none")
         for name in sorted(self._refunded):
-            self._findings.add(CHARGE_MISSING, b"refund/" + name.encode(), "a refund on the books", "none")
+            self._findings.add(CHARGE_MISSING, b"orders/refund/" + name.encode(), "a refund on the books", "none")
 
     async def _walk(
         self,
@@ -158,8 +158,8 @@ class BooksPass:
         for some in batches(ids, _ORDERS_AT_ONCE):
             ranges: list[kvstore.Range] = []
             for order_id in some:
-                ranges.append(kvstore.Range(b"order/%d" % order_id, keys_only=True))
-                for prefix in (b"payment/%d/" % order_id, b"refund/%d/" % order_id):
+                ranges.append(kvstore.Range(b"orders/order/%d" % order_id, keys_only=True))
+                for prefix in (b"orders/payment/%d/" % order_id, b"orders/refund/%d/" % order_id):
                     ranges.append(kvstore.Range(prefix, kvstore.prefix_end(prefix)))
             records = await self._view.read(ranges)
             for at, order_id in enumerate(some):
@@ -175,7 +175,7 @@ class BooksPass:
         return OrderMoney(revision, {one.attempt: one for one in paid}, {one.number: one for one in back})
 
     async def _revisions(self, ids: list[int]) -> list[int]:
-        found = await self._view.get([b"order/%d" % order_id for order_id in ids], keys_only=True)
+        found = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
         return [record.mod_revision if record is not None else 0 for record in found]
 
     # --- what must be on the books ------------------------------------------------------------------------------------

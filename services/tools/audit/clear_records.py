@@ -9,7 +9,8 @@ from typing import Final
 from msgspec import Struct
 
 from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
-from services.shared.store.audit_log import AUDIT, AuditEntry
+from services.shared.store.audit_log import AuditEntry, entries_of
+from services.shared.store.owners import Service
 from services.shared.store.sealing import is_clear
 from services.tools.audit.findings import declare
 from services.tools.audit.view import View
@@ -21,14 +22,14 @@ IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has person
 # All kinds of records with personal data, by the prefixes of their keys.
 RECORDS: Final[dict[bytes, type[Struct]]] = {
     USERS: User,
-    b"address/": Address,
-    b"session/": Session,
-    b"known-address/": KnownAddresses,
-    b"mailed/": MailedToken,
-    b"email-change/": EmailChange,
+    b"users/address/": Address,
+    b"users/session/": Session,
+    b"users/known-address/": KnownAddresses,
+    b"users/mailed/": MailedToken,
+    b"users/email-change/": EmailChange,
     ADDRESSES: ShipTo,
     NOTES: Note,
-    AUDIT: AuditEntry,
+    **dict.fromkeys(map(entries_of, Service), AuditEntry),
 }
 _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 

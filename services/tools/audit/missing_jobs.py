@@ -19,8 +19,8 @@ from services.tools.audit.view import View
 
 UNFINISHED: Final = ("created", "authorising", "unknown", "requires_action", "capturing", "voiding")
 UNDECIDED: Final = ("authorising", "unknown", "requires_action", "voiding")
-JOBS: Final = b"job/"
-PARKED: Final = b"parked/"
+JOBS: Final = b"orders/job/"
+PARKED: Final = b"orders/parked/"
 
 PARKED_REASON: Final = declare(
     "parked_reason", "Each parked job has a reason from the documented list, and none has the reason `internal`."
@@ -89,7 +89,7 @@ async def read_jobs(view: View) -> DurableJobs:
         job = view.decode(decode_job, record)
         if job is not None:
             due.add(f"{job.kind}/{job.subject}")
-            expected = f"job/{job.due_ms:016d}/{job.kind}/{job.subject}"
+            expected = f"orders/job/{job.due_ms:016d}/{job.kind}/{job.subject}"
             if record.key != expected.encode():
                 view.findings.add(JOB_KEY, record.key, expected, record.key.decode(errors="replace"))
     parked: set[str] = set()

@@ -24,7 +24,7 @@ async def check_notes(view: View, jobs: DurableJobs) -> int:
     async for batch in batched(view.scan(NOTES), READS_AT_ONCE):
         count += len(batch)
         notes = {record.key: note for record in batch if (note := view.decode(partial(outline, Note), record))}
-        orders = await view.get([b"order/%d" % note.order_id for note in notes.values()])
+        orders = await view.get([b"orders/order/%d" % note.order_id for note in notes.values()])
         customers: dict[bytes, int] = {}
         for (key, note), record in zip(notes.items(), orders, strict=True):
             expected = b"%b%d/%06d" % (NOTES, note.order_id, note.number)
@@ -34,7 +34,7 @@ async def check_notes(view: View, jobs: DurableJobs) -> int:
                 view.findings.add(ORPHAN, key, "an order with this id", "no such order")
             elif (order := view.decode(decode_order, record)) is not None:
                 customers[key] = order.user_id
-        erased = await view.get([b"erased-user/%d" % user_id for user_id in customers.values()], keys_only=True)
+        erased = await view.get([b"users/erased-user/%d" % user_id for user_id in customers.values()], keys_only=True)
         for (key, user_id), mark in zip(customers.items(), erased, strict=True):
             if mark is not None and not jobs.has(FORGET_CUSTOMER, str(user_id)):
                 view.findings.add(ERASED_NOTES, key, f"no note, or a job {FORGET_CUSTOMER}/{user_id}", "a note")

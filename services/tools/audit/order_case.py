@@ -46,7 +46,7 @@ class Case(Struct, frozen=True):
 
     def part(self, kind: str, number: int) -> bytes:
         """Return the key of a part, such as payment 2."""
-        return b"%b/%d/%06d" % (kind.encode(), self.order.id, number)
+        return b"orders/%b/%d/%06d" % (kind.encode(), self.order.id, number)
 
 
 def cancelled_worth(line: OrderLine) -> int:

@@ -13,10 +13,10 @@ from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import READS_AT_ONCE, View, batched
 
-ATTENTION: Final = b"order-attention/"
-OPEN_RETURNS: Final = b"open-return/"
-STATES: Final = b"order-state/"
-USERS: Final = b"user-orders/"
+ATTENTION: Final = b"orders/order-attention/"
+OPEN_RETURNS: Final = b"orders/open-return/"
+STATES: Final = b"orders/order-state/"
+USERS: Final = b"orders/user-orders/"
 _LARGEST: Final = 2**53 - 1  # keys contain this minus the id, so that the newest order comes first
 
 # The parts of the index of open returns, with the states of the returns in each.
@@ -37,7 +37,7 @@ def state_index_key(order: Order) -> bytes:
 
 
 def user_index_key(order: Order) -> bytes:
-    return f"user-orders/{order.user_id}/{inverted(order.created_ms)}/{order.id}".encode()
+    return f"orders/user-orders/{order.user_id}/{inverted(order.created_ms)}/{order.id}".encode()
 
 
 def attention_index_key(order: Order) -> bytes:
@@ -125,7 +125,7 @@ async def check_indexes(view: View) -> int:
         async for batch in batched(view.scan(prefix, keys_only=True), READS_AT_ONCE):
             entries += len(batch)
             keys = [record.key for record in batch]
-            found = await view.get([b"order/%d" % _order_id(key) for key in keys])
+            found = await view.get([b"orders/order/%d" % _order_id(key) for key in keys])
             for key, record in zip(keys, found, strict=True):
                 if record is None:
                     view.findings.add(code, key, "an entry of an order", "no such order")

@@ -35,13 +35,13 @@ from services.tools.audit.order_indexes import attention_index_key, return_index
 from services.tools.audit.stock import Promised
 from services.tools.audit.view import RECORD_KEY, Grouped, View, batched
 
-ORDERS: Final = b"order/"
+ORDERS: Final = b"orders/order/"
 PARTS: Final[dict[str, tuple[bytes, Callable[[bytes], Any]]]] = {
-    "payment": (b"payment/", decode_payment),
-    "refund": (b"refund/", decode_refund),
-    "shipment": (b"shipment/", decode_shipment),
-    "return": (b"return/", decode_return),
-    "event": (b"order-event/", decode_event),
+    "payment": (b"orders/payment/", decode_payment),
+    "refund": (b"orders/refund/", decode_refund),
+    "shipment": (b"orders/shipment/", decode_shipment),
+    "return": (b"orders/return/", decode_return),
+    "event": (b"orders/order-event/", decode_event),
 }
 ORPHAN: Final = declare(
     "orphan", "Payments, refunds, shipments, returns, events, addresses and notes belong to an existing order."
@@ -78,7 +78,7 @@ class OrderPass:
                 if order is None:
                     continue
                 if name != b"%d" % order.id:
-                    self._view.findings.add(RECORD_KEY, record.key, f"order/{order.id}", record.key.decode())
+                    self._view.findings.add(RECORD_KEY, record.key, f"orders/order/{order.id}", record.key.decode())
                 if address:
                     with_address.add(order.id)
                 parts = {kind: self._decoded(kind, order.id, found) for kind, found in taken.items()}
@@ -110,7 +110,7 @@ class OrderPass:
         attention = await view.get([attention_index_key(order) for _, order, _ in orders])
         of_returns = await view.get([key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True)
         open_returns = frozenset(record.key for record in of_returns if record is not None)
-        carts = await view.get([b"cart/%d" % order.cart_id for _, order, _ in orders])
+        carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
             why, cart = attention[at], carts[at]
             if order.events:

@@ -16,8 +16,9 @@ from typing import Final, NamedTuple
 
 import kvstore
 from services.orders.catalogue.records import decode_product
-from services.shared.store.audit_log import AUDIT, KEPT_S, outline_entry
+from services.shared.store.audit_log import KEPT_S, entries_of, outline_entry
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.tools.audit.findings import declare
 from services.tools.audit.view import READS_AT_ONCE, View, batches
 from services.users.records import outline_user
@@ -64,7 +65,7 @@ async def check_recorded_changes(view: View) -> int:
     prices: defaultdict[str, Trail] = defaultdict(Trail)
     roles: defaultdict[str, Trail] = defaultdict(Trail)
     oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
-    async for record in view.scan(AUDIT):
+    async for record in (one for service in Service async for one in view.scan(entries_of(service))):
         # Nearly all entries are about something else. So do not decode them.
         if not any(mark in record.value for mark in _MARKS):
             continue
@@ -73,9 +74,9 @@ async def check_recorded_changes(view: View) -> int:
             continue
         is_old = entry.at_ms < oldest_ms
         if entry.action == "role_changed":
-            roles[f"user/{entry.subject}"].add(entry.details.get("from"), entry.details.get("to"), is_old=is_old)
+            roles[f"users/user/{entry.subject}"].add(entry.details.get("from"), entry.details.get("to"), is_old=is_old)
         else:
-            trail = prices[entry.target.replace("products/", "product/")]
+            trail = prices[entry.target.replace("products/", "orders/product/")]
             trail.unrecorded += entry.before.get("changed_by") == 0
             if "price" not in entry.after:
                 continue
@@ -96,7 +97,7 @@ async def _compare(view: View, code: str, trails: dict[str, Trail]) -> None:
 
 
 def _present(view: View, record: kvstore.Record) -> Present | None:
-    if record.key.startswith(b"user/"):
+    if record.key.startswith(b"users/user/"):
         user = view.decode(outline_user, record)
         return Present(user.role.value, True) if user is not None else None
     product = view.decode(decode_product, record)

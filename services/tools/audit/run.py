@@ -15,7 +15,8 @@ from msgspec import Struct
 import kvstore
 from services.orders.order.records import ADDRESSES, NOTES
 from services.orders.payments.provider import Books
-from services.shared.store.audit_log import AUDIT
+from services.shared.store.audit_log import entries_of
+from services.shared.store.owners import Service
 from services.tools.audit import answers, missing_jobs, order_indexes, orders, stock
 from services.tools.audit.books import BooksPass
 from services.tools.audit.clear_records import check_encrypted
@@ -30,7 +31,8 @@ RUNS_MAX: Final = 3
 _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
-    stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED, AUDIT,
+    stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
+    *map(entries_of, Service),
 )  # fmt: skip
 
 
@@ -75,7 +77,7 @@ async def audit(store: kvstore.Client, books: Books | None = None, progress: Pro
 
 async def _run(store: kvstore.Client, books: Books | None, progress: Progress | None) -> Report:
     findings = Findings()
-    revision = (await store.range(b"order/", limit=1)).revision
+    revision = (await store.range(b"orders/order/", limit=1)).revision
     view = View(store, revision, findings, progress)
     if progress is not None:
         await view.expect(_SCANNED)

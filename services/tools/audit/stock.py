@@ -18,8 +18,8 @@ from services.tools.audit.goods import summed
 from services.tools.audit.order_case import Case
 from services.tools.audit.view import RECORD_KEY, View
 
-STOCK: Final = b"stock/"
-PRODUCTS: Final = b"product/"
+STOCK: Final = b"orders/stock/"
+PRODUCTS: Final = b"orders/product/"
 PRODUCT_CHECKS: Final = Checks["ProductStock"]()
 STOCK_KEY: Final = declare(
     "stock_key", "The stock of a product has three numbers and its adjustments, and no other records."
@@ -68,7 +68,7 @@ class ProductStock(Struct):
     restocked: int = 0
 
     def key(self, what: str) -> bytes:
-        return f"stock/{self.sku}/{what}".encode()
+        return f"orders/stock/{self.sku}/{what}".encode()
 
 
 @PRODUCT_CHECKS("stock_balance")
@@ -107,7 +107,7 @@ def stock_negative(stock: ProductStock) -> Iterator[Difference]:
 def stock_product(stock: ProductStock) -> Iterator[Difference]:
     """There is a product for all stock and for all ordered goods."""
     if not stock.has_record:
-        yield Difference(f"product/{stock.sku}".encode(), "a product", "none")
+        yield Difference(f"orders/product/{stock.sku}".encode(), "a product", "none")
 
 
 async def check_stock(view: View, promised: Promised) -> int:
@@ -123,8 +123,8 @@ async def check_stock(view: View, promised: Promised) -> int:
     async for record in view.scan(PRODUCTS):
         product = view.decode(decode_product, record)
         if product is not None:
-            if record.key != f"product/{product.sku}".encode():
-                view.findings.add(RECORD_KEY, record.key, f"product/{product.sku}", record.key.decode())
+            if record.key != f"orders/product/{product.sku}".encode():
+                view.findings.add(RECORD_KEY, record.key, f"orders/product/{product.sku}", record.key.decode())
             of(product.sku).has_record = True
     products = len(stocks)
     async for record in view.scan(STOCK):

@@ -32,6 +32,7 @@ from services.orders.catalogue.resizing import Picture, picture_of
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import Ids, now_ms
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import read_keys
 from services.shared.web.tokens import Role
@@ -128,7 +129,7 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
     check_length(password)
     check_password(password, "")
     loading, ids, address_ids = Loading(), Ids(), Ids()
-    audit = AuditLog(store)
+    audit = AuditLog(store, Service.USERS)
     with closing(Passwords()) as passwords:
         password_hash = await passwords.hash(password)
 
@@ -149,7 +150,7 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
             operations += await audit.puts(Action.REGISTERED, OPERATOR, account.id)
             for wanted in each.addresses:
                 address = new_address(address_ids.next(), checked_address(wanted), now)
-                value = await personal_data(store).encode(address, account.id)
+                value = await personal_data(store, Service.USERS).encode(address, account.id)
                 operations.append(kvstore.Put(address_key(account.id, address.id), value))
                 details = {"address": str(address.id)}
                 operations += await audit.puts(Action.ADDRESS_ADDED, OPERATOR, account.id, details)
@@ -167,7 +168,7 @@ async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
     record = await store.get(user_key(owner)) if owner is not None else None
     if record is None:
         return False
-    account = await personal_data(store).decode(User, record.value)
+    account = await personal_data(store, Service.USERS).decode(User, record.value)
     with closing(Passwords()) as passwords:
         return not account.is_blocked and await passwords.verify(account.password_hash, password)
 

@@ -12,7 +12,8 @@ from argon2 import PasswordHasher
 
 import kvstore
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AUDIT, AuditEntry, AuditLog, Origin
+from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, entries_of
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Tokens
@@ -20,7 +21,6 @@ from services.shared.work import jobs
 from services.users.erasure import FORGET_KIND
 from services.users.mail_jobs import Mailing
 from services.users.passwords import Passwords
-from services.users.records import QUEUE
 from services.users.service import Settings, UserService
 from services.users.sessions import Granted
 from services.users.throttle import Throttle
@@ -46,7 +46,7 @@ class AccountStory(Transcript):
         self.names: dict[str, str] = {}  # for random ids
         settings = Settings(clock_ms=lambda: self.now_ms)
         self.users, onlooker = (UserService(store, Tokens(SigningKeys(store)), self.passwords, settings) for _ in "12")
-        onlooker.erasure._audit = _NoAuditLog(store)
+        onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
         self._export = onlooker.erasure.export
         self._mailing = Mailing(store, self.outbox, Throttle(store, settings.clock_ms), settings.clock_ms)
         self._store = store
@@ -88,7 +88,7 @@ class AccountStory(Transcript):
 
     async def _work(self) -> None:
         sent = len(self.outbox.mails)
-        for record in (await self._store.range(prefix=jobs.jobs_of(QUEUE))).records:
+        for record in (await self._store.range(prefix=jobs.jobs_of(Service.USERS))).records:
             run = await jobs.JobRun.claim(self._store, jobs.decode_job(record.value), record.mod_revision, 0)
             assert run is not None
             await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._mailing.handle)(run)
@@ -100,10 +100,12 @@ class AccountStory(Transcript):
         written = [record for record in found.records if record.mod_revision > self._revision]
         self._revision = found.revision
         for record in written:
-            if record.key.startswith(AUDIT):
-                entry = msgspec.structs.asdict(await personal_data(self._store).decode(AuditEntry, record.value))
+            if record.key.startswith(entries_of(Service.USERS)):
+                entry = msgspec.structs.asdict(
+                    await personal_data(self._store, Service.USERS).decode(AuditEntry, record.value)
+                )
                 self.effect("audit log:", changed_fields({}, entry | {"id": "", "at_ms": 0}))
-        leases = {(record.key.partition(b"/")[0].decode(), record.lease) for record in written if record.lease}
+        leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in written if record.lease}
         kept = {f"{kind} {(await self._store.lease_status(lease)).ttl_ms // 1000} s" for kind, lease in leases}
         if kept:
             self.effect("kept:", ", ".join(sorted(kept)))

@@ -52,10 +52,10 @@ class Damaged:
         return [record.key.decode() async for record in self.store.scan(prefix=prefix.encode())]
 
     def order(self, name: str) -> str:
-        return f"order/{self.orders[name]}"
+        return f"orders/order/{self.orders[name]}"
 
     def part(self, kind: str, name: str, number: int = 1) -> str:
-        return f"{kind}/{self.orders[name]}/{number:06d}"
+        return f"orders/{kind}/{self.orders[name]}/{number:06d}"
 
     async def line(self, name: str, position: int = 0, **fields: Any) -> str:
         """Change a line of an order."""
@@ -258,7 +258,7 @@ async def no_stock_for_what_was_never_lost(it: Damaged) -> str:
 @damage("stock_allocated")
 async def stock_for_what_was_lost(it: Damaged) -> str:
     await it.line("lost parcel", unheld=1)
-    return "stock/cup/allocated"
+    return "orders/stock/cup/allocated"
 
 
 @damage("shipment_restocked")
@@ -389,44 +389,44 @@ async def another_orders_number(it: Damaged) -> str:
 
 @damage("state_index")
 async def an_order_without_an_entry_for_its_state(it: Damaged) -> str:
-    return await it.delete(f"order-state/expired/{LARGEST - it.orders['expired']:016d}")
+    return await it.delete(f"orders/order-state/expired/{LARGEST - it.orders['expired']:016d}")
 
 
 @damage("state_index")
 async def an_order_with_entries_for_two_states(it: Damaged) -> str:
-    key = f"order-state/confirmed/{LARGEST - it.orders['expired']:016d}"
+    key = f"orders/order-state/confirmed/{LARGEST - it.orders['expired']:016d}"
     await it.put(key, b"")
     return key
 
 
 @damage("state_index")
 async def a_state_of_no_order(it: Damaged) -> str:
-    await it.put("order-state/confirmed/0000000000000007", b"")
-    return "order-state/confirmed/0000000000000007"
+    await it.put("orders/order-state/confirmed/0000000000000007", b"")
+    return "orders/order-state/confirmed/0000000000000007"
 
 
 @damage("user_index")
 async def an_order_missing_in_its_users_list(it: Damaged) -> str:
     order = await it.read(it.order("placed"))
-    return await it.delete(f"user-orders/{order['user_id']}/{LARGEST - order['created_ms']:016d}/{order['id']}")
+    return await it.delete(f"orders/user-orders/{order['user_id']}/{LARGEST - order['created_ms']:016d}/{order['id']}")
 
 
 @damage("user_index")
 async def an_order_in_another_users_list(it: Damaged) -> str:
     order = await it.read(it.order("placed"))
-    key = f"user-orders/999/{LARGEST - order['created_ms']:016d}/{order['id']}"
+    key = f"orders/user-orders/999/{LARGEST - order['created_ms']:016d}/{order['id']}"
     await it.put(key, b"")
     return key
 
 
 @damage("attention_index")
 async def attention_that_nobody_sees(it: Damaged) -> str:
-    return await it.delete(f"order-attention/{LARGEST - it.orders['refund failed']:016d}")
+    return await it.delete(f"orders/order-attention/{LARGEST - it.orders['refund failed']:016d}")
 
 
 @damage("attention_index")
 async def attention_for_nothing(it: Damaged) -> str:
-    key = f"order-attention/{LARGEST - it.orders['placed']:016d}"
+    key = f"orders/order-attention/{LARGEST - it.orders['placed']:016d}"
     await it.put(key, b"late_capture")
     return key
 
@@ -434,13 +434,13 @@ async def attention_for_nothing(it: Damaged) -> str:
 @damage("forgotten_expiry")
 async def an_order_without_a_job_for_its_expiry(it: Damaged) -> str:
     order = await it.read(it.order("placed"))
-    await it.delete(f"job/{order['expires_ms']:016d}/expire/{order['id']}")
+    await it.delete(f"orders/job/{order['expires_ms']:016d}/expire/{order['id']}")
     return it.order("placed")
 
 
 @damage("forgotten_payment")
 async def a_payment_without_a_job(it: Damaged) -> str:
-    for key in await it.keys("job/"):
+    for key in await it.keys("orders/job/"):
         if key.endswith(f"/payment/{it.orders['just paid']}-1"):
             await it.delete(key)
     return it.part("payment", "just paid")
@@ -448,13 +448,13 @@ async def a_payment_without_a_job(it: Damaged) -> str:
 
 @damage("forgotten_reconciliation")
 async def nobody_looks_at_payments(it: Damaged) -> str:
-    await it.put("reconcile/begun", b"")
-    return "reconcile/begun"
+    await it.put("orders/reconcile/begun", b"")
+    return "orders/reconcile/begun"
 
 
 @damage("forgotten_refund")
 async def a_refund_without_a_job(it: Damaged) -> str:
-    for key in await it.keys("job/"):
+    for key in await it.keys("orders/job/"):
         if key.endswith(f"/refund/{it.orders['second attempt']}-1"):
             await it.delete(key)
     return it.part("refund", "second attempt")
@@ -467,63 +467,63 @@ async def cancelling_for_ever(it: Damaged) -> str:
 
 @damage("parked_reason")
 async def parked_by_an_error_of_ours(it: Damaged) -> str:
-    (key,) = [key for key in await it.keys("job/") if key.endswith(f"/payment/{it.orders['just paid']}-1")]
+    (key,) = [key for key in await it.keys("orders/job/") if key.endswith(f"/payment/{it.orders['just paid']}-1")]
     job = await it.read(key)
-    parked = f"parked/payment/{job['subject']}"
+    parked = f"orders/parked/payment/{job['subject']}"
     await it.put(parked, {"v": 1, "job": job, "code": "internal", "detail": "a bug", "parked_ms": 1})
     return parked
 
 
 @damage("job_key")
 async def a_job_at_another_time(it: Damaged) -> str:
-    key = (await it.keys("job/"))[0]
+    key = (await it.keys("orders/job/"))[0]
     return await it.set(key, due_ms=1)
 
 
 @damage("stock_balance")
 async def more_stock_than_the_adjustments_say(it: Damaged) -> str:
-    await it.store.add(b"stock/cup/on_hand", 1)
-    return "stock/cup/on_hand"
+    await it.store.add(b"orders/stock/cup/on_hand", 1)
+    return "orders/stock/cup/on_hand"
 
 
 @damage("stock_balance")
 async def an_adjustment_that_is_gone(it: Damaged) -> str:
-    await it.delete((await it.keys("stock/cup/adjustment/"))[0])
-    return "stock/cup/on_hand"
+    await it.delete((await it.keys("orders/stock/cup/adjustment/"))[0])
+    return "orders/stock/cup/on_hand"
 
 
 @damage("stock_reserved")
 async def reserved_for_nobody(it: Damaged) -> str:
-    await it.store.add(b"stock/cup/reserved", 1)
-    return "stock/cup/reserved"
+    await it.store.add(b"orders/stock/cup/reserved", 1)
+    return "orders/stock/cup/reserved"
 
 
 @damage("stock_allocated")
 async def allocated_for_nobody(it: Damaged) -> str:
-    await it.store.add(b"stock/pot/allocated", -1)
-    return "stock/pot/allocated"
+    await it.store.add(b"orders/stock/pot/allocated", -1)
+    return "orders/stock/pot/allocated"
 
 
 @damage("stock_negative")
 async def negative_stock(it: Damaged) -> str:
-    await it.store.add(b"stock/cup/on_hand", -1000)
-    return "stock/cup/on_hand"
+    await it.store.add(b"orders/stock/cup/on_hand", -1000)
+    return "orders/stock/cup/on_hand"
 
 
 @damage("stock_product")
 async def stock_of_no_product(it: Damaged) -> str:
-    return await it.delete("product/pot")
+    return await it.delete("orders/product/pot")
 
 
 @damage("stock_key")
 async def stock_of_another_kind(it: Damaged) -> str:
-    await it.put("stock/cup/lent", b"1")
-    return "stock/cup/lent"
+    await it.put("orders/stock/cup/lent", b"1")
+    return "orders/stock/cup/lent"
 
 
 @damage("answered_order")
 async def an_answer_about_a_missing_order(it: Damaged) -> str:
-    for key in await it.keys("idem/"):
+    for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['placed']}":
             return await it.set(key, location="/v1/orders/7")
     raise AssertionError("no answer names the order")
@@ -531,7 +531,7 @@ async def an_answer_about_a_missing_order(it: Damaged) -> str:
 
 @damage("answered_order")
 async def an_answer_about_a_missing_refund(it: Damaged) -> str:
-    for key in await it.keys("idem/"):
+    for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['second attempt']}/refunds/1":
             return await it.set(key, location=f"/v1/orders/{it.orders['second attempt']}/refunds/2")
     raise AssertionError("no answer names the refund")
@@ -539,9 +539,9 @@ async def an_answer_about_a_missing_refund(it: Damaged) -> str:
 
 @damage("answered_order")
 async def an_answer_about_another_users_order(it: Damaged) -> str:
-    for key in await it.keys("idem/"):
+    for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['placed']}":
-            other = "idem/999 " + key.partition(" ")[2]
+            other = "orders/idem/999 " + key.partition(" ")[2]
             await it.put(other, await it.read(key))
             return other
     raise AssertionError("no answer names the order")
@@ -550,40 +550,40 @@ async def an_answer_about_another_users_order(it: Damaged) -> str:
 @damage("ordered_cart")
 async def ordered_and_still_active(it: Damaged) -> str:
     cart = (await it.read(it.order("returned")))["cart_id"]
-    return await it.set(f"cart/{cart}", state="active")
+    return await it.set(f"orders/cart/{cart}", state="active")
 
 
 @damage("ordered_cart")
 async def a_cart_that_is_another_order(it: Damaged) -> str:
     cart = (await it.read(it.order("returned")))["cart_id"]
-    return await it.set(f"cart/{cart}", order_id=it.orders["placed"])
+    return await it.set(f"orders/cart/{cart}", order_id=it.orders["placed"])
 
 
 @damage("ordered_cart")
 async def a_cart_that_is_no_order(it: Damaged) -> str:
     named = (await it.read(it.order("returned")))["cart_id"]
-    (key,) = [key for key in await it.keys("cart/") if key != f"cart/{named}"]
+    (key,) = [key for key in await it.keys("orders/cart/") if key != f"orders/cart/{named}"]
     return await it.set(key, state="ordered", order_id=7)
 
 
 @damage("cart_lines")
 async def other_lines_than_the_cart(it: Damaged) -> str:
     cart = (await it.read(it.order("returned")))["cart_id"]
-    await it.set(f"cart/{cart}", lines=[{"sku": "cup", "quantity": 5}])
+    await it.set(f"orders/cart/{cart}", lines=[{"sku": "cup", "quantity": 5}])
     return it.order("returned")
 
 
 @damage("orphan")
 async def a_payment_of_no_order(it: Damaged) -> str:
     payment = await it.read(it.part("payment", "returned"))
-    await it.put("payment/9/000001", {**payment, "order_id": 9})
-    return "payment/9/000001"
+    await it.put("orders/payment/9/000001", {**payment, "order_id": 9})
+    return "orders/payment/9/000001"
 
 
 @damage("orphan")
 async def an_address_of_no_order(it: Damaged) -> str:
-    await it.put("order-address/1", b"{}")
-    return "order-address/1"
+    await it.put("orders/order-address/1", b"{}")
+    return "orders/order-address/1"
 
 
 @damage("orphan")
@@ -600,8 +600,8 @@ async def a_torn_order(it: Damaged) -> str:
 
 @damage("unreadable")
 async def stock_that_is_no_number(it: Damaged) -> str:
-    await it.put("stock/cup/reserved", b"many")
-    return "stock/cup/reserved"
+    await it.put("orders/stock/cup/reserved", b"many")
+    return "orders/stock/cup/reserved"
 
 
 @damage("record_key")
@@ -667,13 +667,13 @@ async def charged_back_and_not_noticed(it: Damaged) -> str:
 @damage("charge_missing")
 async def not_on_the_books(it: Damaged) -> str:
     del it.charges[it.charge_of("returned")]
-    return f"payment/{it.orders['returned']}:1"
+    return f"orders/payment/{it.orders['returned']}:1"
 
 
 @damage("charge_missing")
 async def a_refund_that_is_not_on_the_books(it: Damaged) -> str:
     it.refunds = [entry for entry in it.refunds if entry.key != f"{it.orders['returned']}:1:refund"]
-    return f"refund/{it.orders['returned']}:1"
+    return f"orders/refund/{it.orders['returned']}:1"
 
 
 @damage("refund_unknown")
@@ -701,14 +701,14 @@ async def no_job_takes_an_erased_customers_address(it: Damaged) -> str:
 @damage("erased_notes")
 async def a_note_about_an_erased_customer(it: Damaged) -> str:
     order = await it.read(it.order("returned"))
-    await it.put(f"erased-user/{order['user_id']}", b"{}")
+    await it.put(f"users/erased-user/{order['user_id']}", b"{}")
     return it.part("order-note", "returned")
 
 
 @damage("orphan")
 async def a_note_on_no_order(it: Damaged) -> str:
-    await it.put("order-note/9/000001", {**await it.read(it.part("order-note", "returned")), "order_id": 9})
-    return "order-note/9/000001"
+    await it.put("orders/order-note/9/000001", {**await it.read(it.part("order-note", "returned")), "order_id": 9})
+    return "orders/order-note/9/000001"
 
 
 @damage("record_key")
@@ -718,7 +718,7 @@ async def a_note_under_another_number(it: Damaged) -> str:
 
 @damage("unrecorded_price")
 async def a_price_that_somebody_changed_in_secret(it: Damaged) -> str:
-    return await it.set("product/cup", price=1)
+    return await it.set("orders/product/cup", price=1)
 
 
 @damage("unrecorded_role")
@@ -726,33 +726,33 @@ async def an_admin_whom_nobody_has_made(it: Damaged) -> str:
     origin = {"address": "", "user_agent": "", "request_id": ""}
     for at, (before, after) in enumerate([("customer", "staff"), ("staff", "customer")]):
         changed = {"id": "a", "at_ms": now_ms() + at, "action": "role_changed", "actor": 1, "subject": 7, **origin}
-        await it.put(f"audit/{at:016d}/a", {"v": 1, **changed, "details": {"from": before, "to": after}})
+        await it.put(f"users/audit/entry/{at:016d}/a", {"v": 1, **changed, "details": {"from": before, "to": after}})
     user = {"id": 7, "email": "", "name": "", "age": 0, "password_hash": "", "created_ms": 0}
-    await it.put("user/7", {"v": 1, **user, "role": "admin"})
-    return "user/7"
+    await it.put("users/user/7", {"v": 1, **user, "role": "admin"})
+    return "users/user/7"
 
 
 @damage("personal_data_in_clear")
 async def an_account_that_is_not_encrypted(it: Damaged) -> str:
     user = {"id": 8, "email": "ada@example.com", "name": "Ada", "age": 36, "password_hash": "", "created_ms": 0}
-    await it.put("user/8", {"v": 1, **user, "role": "customer"})
-    return "user/8"
+    await it.put("users/user/8", {"v": 1, **user, "role": "customer"})
+    return "users/user/8"
 
 
 @damage("return_index")
 async def a_return_that_nobody_sees(it: Damaged) -> str:
-    return await it.delete(f"open-return/decision/{LARGEST - it.orders['returned']:016d}")
+    return await it.delete(f"orders/open-return/decision/{LARGEST - it.orders['returned']:016d}")
 
 
 @damage("return_index")
 async def goods_are_awaited_before_the_decision(it: Damaged) -> str:
-    key = f"open-return/goods/{LARGEST - it.orders['returned']:016d}"
+    key = f"orders/open-return/goods/{LARGEST - it.orders['returned']:016d}"
     await it.put(key, b"")
     return key
 
 
 @damage("return_index")
 async def an_open_return_of_an_order_without_returns(it: Damaged) -> str:
-    key = f"open-return/decision/{LARGEST - it.orders['placed']:016d}"
+    key = f"orders/open-return/decision/{LARGEST - it.orders['placed']:016d}"
     await it.put(key, b"")
     return key

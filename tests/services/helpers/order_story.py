@@ -20,6 +20,7 @@ from services.orders.payments import payment_rules
 from services.orders.payments.provider import Charge, Succeeded
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Prepare
+from services.shared.store.owners import Service
 from services.shared.web.tokens import Caller, Role
 from services.shared.work import jobs
 from tests.services.helpers.transcript import Transcript, changed_fields
@@ -74,7 +75,7 @@ class OrderStory(Transcript):
         order = Order(ORDER_ID, "7", 1, OrderState.PENDING_PAYMENT, "EUR", _LINES, TOTAL, 100, PAY_BY_MS, events=1)
         self.store.write(creation(order, b"London"))
         for number in ("reserved", "on_hand"):
-            self.store.write([kvstore.Add(f"stock/{one.sku}/{number}".encode(), one.quantity) for one in _LINES])
+            self.store.write([kvstore.Add(f"orders/stock/{one.sku}/{number}".encode(), one.quantity) for one in _LINES])
         if state != "placed":
             await self.do(payment_rules.pay, "visa", CaptureMode.MANUAL)
         if state in ("authorised", "captured"):
@@ -116,7 +117,7 @@ class OrderStory(Transcript):
         self.now_ms += 1
         self.action("worker:", job, options or "", f"(at {self.now_ms})")
         kind, subject = job.split()
-        put, store = jobs.put(kind, subject, **{"due_ms": 1, **options}), cast(Any, self.store)
+        put, store = jobs.put(Service.ORDERS, kind, subject, **{"due_ms": 1, **options}), cast(Any, self.store)
         older = [key for key in store.records if key.endswith(f"/{kind}/{subject}".encode())]
         store.write([kvstore.Delete(key) for key in older])
         before = self._order(), dict(store.records)
@@ -170,11 +171,11 @@ class OrderStory(Transcript):
                 event = decode_event(new[key].value)
                 assert (event.order_id, event.at_ms, event.actor) == (ORDER_ID, self.now_ms, actor)
                 events.append(f"{event.seq} {event.type} {event.data or ''}".strip())
-            elif key.startswith(jobs.JOBS):
+            elif key.startswith(jobs.jobs_of(Service.ORDERS)):
                 job = jobs.decode_job((new.get(key) or old[key]).value)
                 when = "dropped" if key not in new else "once" if job.once else f"at {job.due_ms}"
                 others.append(f"job {job.kind} {job.subject} {when}")
-            elif key.startswith((b"stock/", b"order-address/", b"order-attention/")):
+            elif key.startswith((b"orders/stock/", b"orders/order-address/", b"orders/order-attention/")):
                 others.append(f"{key.decode()}={new[key].value.decode() if key in new else None}")
         for name, found in (("events:", events), ("store:", others)):
             if found:

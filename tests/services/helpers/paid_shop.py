@@ -21,6 +21,7 @@ from services.orders.order.records import decode_order, order_key
 from services.orders.payments.provider import Provider
 from services.orders.payments.sandbox import SandboxProvider
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
@@ -44,6 +45,7 @@ class PaidShop:
         store: kvstore.Client,
         path: Path,
         *,
+        store_of_users: kvstore.Client | None = None,
         workers: int = 1,
         pay_within_s: float = 600.0,
         webhooks: bool = True,
@@ -52,6 +54,7 @@ class PaidShop:
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
+        self._store_of_users = store_of_users
         self._psp_settings = failures.Settings(**psp_settings)
         self._stack = AsyncExitStack()
         self._working: list[asyncio.Task[None]] = []
@@ -67,7 +70,13 @@ class PaidShop:
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
             settings = Settings(provider=self.open_provider, pay_within_s=self._pay_within_s)
-            self.shop = Shop(self._store, with_users=self._with_users, orders_settings=settings, orders_socket=listener)
+            self.shop = Shop(
+                self._store,
+                store_of_users=self._store_of_users,
+                with_users=self._with_users,
+                orders_settings=settings,
+                orders_socket=listener,
+            )
             await stack.enter_async_context(self.shop)
             self.session = await stack.enter_async_context(aiohttp.ClientSession())
             self.provider = self.open_provider(self.session)
@@ -93,7 +102,7 @@ class PaidShop:
         store = as_program(self._store, "worker")
         work = OrderJobs(store, self.provider)
         self.worker = Worker(
-            store, work.handlers, lease_s=2.0, chance=random.Random(seed), also_parked=work.also_parked
+            store, Service.ORDERS, work.handlers, lease_s=2.0, chance=random.Random(seed), also_parked=work.also_parked
         )
         return asyncio.create_task(self.worker.run())
 
@@ -158,7 +167,7 @@ class PaidShop:
             record = await txn.get(order_key(int(order["id"])))
             assert record is not None
             txn.put(record.key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=now_ms())))
-            write(txn, [jobs.put("expire", str(order["id"]))])
+            write(txn, [jobs.put(Service.ORDERS, "expire", str(order["id"]))])
 
         await self._store.run_transaction(body)
 
@@ -175,7 +184,8 @@ class PaidShop:
     async def stock_of(self, sku: str) -> tuple[int, int, int]:
         """Return the numbers on hand, reserved and allocated."""
         records = [
-            await self._store.get(f"stock/{sku}/{kind}".encode()) for kind in ("on_hand", "reserved", "allocated")
+            await self._store.get(f"orders/stock/{sku}/{kind}".encode())
+            for kind in ("on_hand", "reserved", "allocated")
         ]
         on_hand, reserved, allocated = (int(record.value) if record is not None else 0 for record in records)
         return on_hand, reserved, allocated

@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 import kvstore
+from services.shared.store import owners
 from services.shared.store.idempotency import Idempotency
 from services.shared.web.answers import json_response
 from services.shared.web.app import new_app
@@ -100,7 +101,7 @@ async def _closed(writer: asyncio.StreamWriter) -> None:
 async def service() -> AsyncIterator[Service]:
     """A service without a store. These endpoints need none."""
     async with kvstore.connect("127.0.0.1:1") as store, AsyncExitStack() as stack:
-        api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store))
+        api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, owners.Service.ORDERS))
         api.add(Things(), tag="Things")
         app = new_app(store, api)
         running = ServiceRunner(app)

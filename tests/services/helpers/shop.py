@@ -1,4 +1,4 @@
-"""Both services in this process on one embedded store, with helpers to call them."""
+"""Both services in this process on one embedded store or on two, with helpers to call them."""
 
 from __future__ import annotations
 
@@ -115,14 +115,16 @@ class Shop:
         self,
         store: kvstore.Client,
         *,
+        store_of_users: kvstore.Client | None = None,
         with_users: bool = True,
         orders_settings: OrdersSettings | None = None,
         orders_socket: socket.socket | None = None,
         allowance: Allowance | None = None,
     ) -> None:
-        """`allowance` is that of the user service."""
-        self.store = store
-        self.users_store, self.orders_store = as_program(store, "users"), as_program(store, "orders")
+        """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
+        of the user service."""
+        self.store, self.store_of_users = store, store_of_users or store
+        self.users_store, self.orders_store = as_program(self.store_of_users, "users"), as_program(store, "orders")
         self._with_users = with_users
         self.clock, self.outbox = Clock(), Outbox()
         self._access_lines = io.BytesIO()
@@ -133,7 +135,7 @@ class Shop:
         self.users: TestClient[Any, Any] = TestClient(TestServer(users))
         orders = create_orders(self.orders_store, self._access_log, settings=orders_settings)
         self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
-        self._tokens = Tokens(SigningKeys(store))
+        self._tokens = Tokens(SigningKeys(self.store_of_users))
 
     async def __aenter__(self) -> Shop:
         async with AsyncExitStack() as unless_started:
@@ -169,7 +171,7 @@ class Shop:
         number = next(_numbers)
         session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
         if session:
-            await self.store.put(session_key(number, session), blank_session(number, session))
+            await self.store_of_users.put(session_key(number, session), blank_session(number, session))
         return Person(number, f"{role}{number}@example.com", await self._tokens.issue(number, role, session))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
@@ -187,10 +189,10 @@ class Shop:
         """Confirm the email of an account, and give it a role, as an operator would do it."""
 
         async def body(txn: kvstore.Transaction) -> None:
-            user = await move_role(txn, (await read_user(self.store, txn, user_id)).user, role)
-            await write_user(self.store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+            user = await move_role(txn, (await read_user(self.store_of_users, txn, user_id)).user, role)
+            await write_user(self.store_of_users, txn, msgspec.structs.replace(user, is_email_confirmed=True))
 
-        await self.store.run_transaction(body)
+        await self.store_of_users.run_transaction(body)
 
     async def sign_in(self, email: str, password: str = PASSWORD) -> Person:
         answer = await self.users.post("/v1/sessions", json={"email": email, "password": password})
@@ -216,10 +218,10 @@ class Shop:
         return await self.orders.post("/v1/orders", json=body, headers=buyer.once(key))
 
     async def on_hand(self, sku: str) -> int:
-        return await self._number(f"stock/{sku}/on_hand")
+        return await self._number(f"orders/stock/{sku}/on_hand")
 
     async def reserved(self, sku: str) -> int:
-        return await self._number(f"stock/{sku}/reserved")
+        return await self._number(f"orders/stock/{sku}/reserved")
 
     async def _number(self, key: str) -> int:
         record = await self.store.get(key.encode())

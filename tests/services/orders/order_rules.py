@@ -34,6 +34,7 @@ from services.orders.order.draft import Draft, FullOrder, full_order, order_rang
 from services.orders.order.records import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.shared.problems import Problem
+from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.shared.work.jobs import Job, decode_job
@@ -126,16 +127,16 @@ class OrderRules(RuleBasedStateMachine):
             ORDER_ID, number_of(ORDER_ID), 7, state, "EUR", lines, total, 1, EXPIRES_MS, 1, held, events=1
         )  # fmt: skip
         writes: list[kvstore.Operation] = [
-            kvstore.Put(b"order/12", encode(order)),
+            kvstore.Put(b"orders/order/12", encode(order)),
             kvstore.Put(state_index_key(order), b""),
-            kvstore.Put(b"order-address/12", ADDRESS),
-            kvstore.Put(b"order-event/12/000001", encode(EventRecord(ORDER_ID, 1, f"order.{state}", 1))),
+            kvstore.Put(b"orders/order-address/12", ADDRESS),
+            kvstore.Put(b"orders/order-event/12/000001", encode(EventRecord(ORDER_ID, 1, f"order.{state}", 1))),
         ]
         for line in lines:
-            writes.append(kvstore.Put(f"stock/{line.sku}/on_hand".encode(), b"%d" % (STOCK - line.quantity)))
-            writes.append(kvstore.Put(f"stock/{line.sku}/{held}".encode(), b"%d" % line.quantity))
+            writes.append(kvstore.Put(f"orders/stock/{line.sku}/on_hand".encode(), b"%d" % (STOCK - line.quantity)))
+            writes.append(kvstore.Put(f"orders/stock/{line.sku}/{held}".encode(), b"%d" % line.quantity))
         if total:
-            writes.append(jobs.put("expire", str(ORDER_ID), due_ms=EXPIRES_MS))
+            writes.append(jobs.put(Service.ORDERS, "expire", str(ORDER_ID), due_ms=EXPIRES_MS))
         self.shelf.write(writes)
 
     # --- the present state --------------------------------------------------------------------------------------------
@@ -150,7 +151,7 @@ class OrderRules(RuleBasedStateMachine):
         return self.full_order().order
 
     def jobs(self) -> list[Job]:
-        return [decode_job(record.value) for record in self.shelf.prefixed(b"job/")]
+        return [decode_job(record.value) for record in self.shelf.prefixed(b"orders/job/")]
 
     def account(self, payment: Payment) -> Account:
         return self.bank.accounts[f"{ORDER_ID}:{payment.attempt}:authorise"]
@@ -410,7 +411,7 @@ class OrderRules(RuleBasedStateMachine):
                 account.charged_back = 0
             elif account.holds:
                 account.state = "lapsed"
-            self.shelf.write([jobs.put("payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
+            self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
 
     def decide(self, who: str, *, yes: bool) -> None:
         for payment in self.full_order().payments.values():
@@ -591,17 +592,17 @@ class OrderRules(RuleBasedStateMachine):
     def case(self) -> Case:
         found = self.full_order()
         order = found.order
-        states = [record.key for record in self.shelf.prefixed(b"order-state/")]
+        states = [record.key for record in self.shelf.prefixed(b"orders/order-state/")]
         assert len(states) == 1
         attention = self.shelf.records.get(attention_index_key(order))
         return Case(
-            key=b"order/12",
+            key=b"orders/order/12",
             order=order,
             payments=tuple(found.payments.values()),
             refunds=tuple(found.refunds.values()),
             shipments=tuple(found.shipments.values()),
             returns=tuple(found.returns.values()),
-            events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"order-event/12/")),
+            events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"orders/order-event/12/")),
             # After an erasure there is the job that follows from it.
             jobs=DurableJobs(
                 frozenset([f"{FORGET_CUSTOMER}/7", *(f"{job.kind}/{job.subject}" for job in self.jobs())]),
@@ -612,7 +613,7 @@ class OrderRules(RuleBasedStateMachine):
             attention=attention.value.decode() if attention is not None else None,
             cart=None,
             has_address=found.has_address,
-            open_returns=frozenset(record.key for record in self.shelf.prefixed(b"open-return/")),
+            open_returns=frozenset(record.key for record in self.shelf.prefixed(b"orders/open-return/")),
         )
 
     def stocks(self, case: Case) -> list[ProductStock]:
@@ -620,7 +621,7 @@ class OrderRules(RuleBasedStateMachine):
         promised.add(case)
         stocks = []
         for line in case.order.lines:
-            numbers = [self.shelf.number(f"stock/{line.sku}/{what}".encode()) for what in
+            numbers = [self.shelf.number(f"orders/stock/{line.sku}/{what}".encode()) for what in
                        ("on_hand", "reserved", "allocated")]  # fmt: skip
             stocks.append(
                 ProductStock(
@@ -648,7 +649,7 @@ class OrderRules(RuleBasedStateMachine):
     def let_it_end(self) -> None:
         """Let the workers work until no job is left. A look at each payment finds changes that nobody has reported."""
         for payment in self.full_order().payments.values():
-            self.shelf.write([jobs.put("payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
+            self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
         self.work_until_nothing_is_due()
         found = self.full_order()
         order = found.order
@@ -675,4 +676,4 @@ class OrderRules(RuleBasedStateMachine):
             away.add(self.case())
             for line in order.lines:
                 left = STOCK - away.shipped[line.sku] + away.restocked[line.sku]
-                assert self.shelf.number(f"stock/{line.sku}/on_hand".encode()) == left
+                assert self.shelf.number(f"orders/stock/{line.sku}/on_hand".encode()) == left

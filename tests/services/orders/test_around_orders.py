@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 from services.contracts.jobs import FORGET_CUSTOMER
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -18,7 +19,7 @@ async def test_a_forged_webhook_changes_nothing(paid: PaidShop) -> None:
     for headers in ({}, {"Sandbox-Signature": "t=1,v1=00"}):
         answer = await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
         await problem(answer, 400, "invalid_webhook")
-    assert (await paid.shop.store.range(prefix=b"inbox/")).records == ()
+    assert (await paid.shop.store.range(prefix=b"orders/inbox/")).records == ()
     other = await paid.shop.orders.post("/v1/webhooks/other", data=body)
     await problem(other, 404, "not_found")
 
@@ -52,7 +53,7 @@ async def test_an_erasure_keeps_orders_but_deletes_their_addresses(paid: PaidSho
     cart = await paid.did(paid.buyer, "/v1/carts")
     details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
     assert details["ship_to"]["line1"] == "1 Street"
-    await paid.shop.store.txn(success=[jobs.put(FORGET_CUSTOMER, str(paid.buyer.id), by_ms=0)])
+    await paid.shop.store.txn(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(paid.buyer.id), by_ms=0)])
 
     async def done() -> bool:
         found = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
@@ -65,8 +66,8 @@ async def test_an_erasure_keeps_orders_but_deletes_their_addresses(paid: PaidSho
         return (await paid.shop.orders.get(f"/v1/carts/{cart['id']}", headers=paid.buyer.headers)).status == 404
 
     await until(cart_gone, PATIENCE_S, "no cart", poll_s=0.02)
-    assert (await paid.shop.store.range(prefix=b"user-carts/")).records == ()
-    assert (await paid.shop.store.range(prefix=b"user-active-carts/")).records == ()
+    assert (await paid.shop.store.range(prefix=b"orders/user-carts/")).records == ()
+    assert (await paid.shop.store.range(prefix=b"orders/user-active-carts/")).records == ()
 
 
 async def test_the_events_of_an_order_are_streamed_and_resumed(paid: PaidShop) -> None:
@@ -193,7 +194,7 @@ async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -
         product = {"name": name, "price": 10, "currency": "EUR"}
         answer = await paid.shop.orders.put(f"/v1/products/p{number}", json=product, headers=paid.staff.headers)
         assert answer.status == 201
-        await paid.shop.store.put(f"stock/p{number}/on_hand".encode(), b"1000")
+        await paid.shop.store.put(f"orders/stock/p{number}/on_hand".encode(), b"1000")
     orders = [await paid.placed({f"p{number}": 1 for number in range(100)}) for _ in range(25)]
     newest = [order["id"] for order in reversed(orders)]
     for query in (

@@ -16,6 +16,7 @@ from services.orders.erasure import ADDRESS_ERASED
 from services.orders.order.records import Order, address_key, decode_order, order_key
 from services.shared.problems import PROBLEMS
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.shared.work.jobs import Job, read_job
@@ -52,7 +53,7 @@ async def has_address(paid: PaidShop, order: dict[str, Any]) -> bool:
 
 
 async def jobs_of(paid: PaidShop) -> list[Job]:
-    records = (await paid.shop.store.range(prefix=jobs.JOBS)).records
+    records = (await paid.shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
     found = [job for record in records if (job := read_job(record)) is not None]
     return [job for job in found if job.kind == FORGET_CUSTOMER]
 
@@ -61,7 +62,7 @@ async def erased(paid: PaidShop, by_ms: int | None = None) -> int:
     """Do what follows from the erasure of the buyer's account, with its job. `by_ms`: when the orders must
     forget their addresses."""
     by_ms = now_ms() + AN_HOUR_MS if by_ms is None else by_ms
-    job = jobs.put(FORGET_CUSTOMER, str(paid.buyer.id), by_ms=by_ms)
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(paid.buyer.id), by_ms=by_ms)
     await paid.shop.store.txn(success=[job])
 
     async def is_done() -> bool:
@@ -307,7 +308,7 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         await store.txn(
             success=[
                 kvstore.Delete(job.key),
-                jobs.put(FORGET_CUSTOMER, job.subject, due_ms=now_ms(), **job.arguments),
+                jobs.put(Service.ORDERS, FORGET_CUSTOMER, job.subject, due_ms=now_ms(), **job.arguments),
             ]
         )
         by_ms = job.arguments["by_ms"]

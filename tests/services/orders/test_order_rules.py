@@ -187,7 +187,9 @@ def test_a_waiting_card_is_not_charged_after_the_time_to_pay(rules: OrderRules) 
 
 def stock_of(rules: OrderRules, sku: str = "cup") -> tuple[int, int]:
     """Return the numbers on hand and allocated."""
-    on_hand, allocated = (rules.shelf.number(f"stock/{sku}/{what}".encode()) for what in ("on_hand", "allocated"))
+    on_hand, allocated = (
+        rules.shelf.number(f"orders/stock/{sku}/{what}".encode()) for what in ("on_hand", "allocated")
+    )
     return on_hand, allocated
 
 

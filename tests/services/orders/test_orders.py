@@ -31,14 +31,14 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 
 async def orders_in_store(shop: Shop) -> list[dict[str, Any]]:
-    found = await shop.store.range(prefix=b"order/")
+    found = await shop.store.range(prefix=b"orders/order/")
     return [json.loads(record.value) for record in found.records]
 
 
 async def untouched(shop: Shop, sku: str, on_hand: int) -> None:
     """Return whether there is no order and nothing is reserved."""
     assert await orders_in_store(shop) == []
-    assert (await shop.store.range(prefix=b"user-orders/")).records == ()
+    assert (await shop.store.range(prefix=b"orders/user-orders/")).records == ()
     assert await shop.on_hand(sku) == on_hand
     assert await shop.reserved(sku) == 0
 
@@ -114,7 +114,7 @@ async def test_stock_is_adjusted_once_per_key_with_a_reason(shop: Shop) -> None:
     )
     assert down.status == 201
     assert await shop.on_hand("cup") == 6
-    records = (await shop.store.range(prefix=b"stock/cup/adjustment/")).records
+    records = (await shop.store.range(prefix=b"orders/stock/cup/adjustment/")).records
     assert sorted((json.loads(one.value)["delta"], json.loads(one.value)["reason"]) for one in records) == [
         (-4, "broken"),
         (10, "received"),
@@ -137,7 +137,7 @@ async def test_stock_has_a_minimum_and_a_maximum(shop: Shop) -> None:
     await problem(answer, 409, "insufficient_stock")
     assert await shop.on_hand("cup") == 10
 
-    await shop.store.put(b"stock/cup/on_hand", b"%d" % (2**53 - 2))
+    await shop.store.put(b"orders/stock/cup/on_hand", b"%d" % (2**53 - 2))
     answer = await shop.orders.post(
         "/v1/products/cup/stock", json={"delta": 2, "reason": "count"}, headers=staff.once()
     )
@@ -163,7 +163,7 @@ async def test_products_and_stock_are_for_staff(shop: Shop) -> None:
     await problem(await shop.orders.put("/v1/products/cup", json=product, headers=ada.headers), 403, "forbidden")
     await problem(await shop.orders.post("/v1/products/cup/stock", json=stock, headers=ada.once()), 403, "forbidden")
     await problem(await shop.orders.put("/v1/products/cup", json=product), 401, "authentication_required")
-    assert (await shop.store.range(prefix=b"product/")).records == ()
+    assert (await shop.store.range(prefix=b"orders/product/")).records == ()
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ async def test_stock_of_an_unknown_product(shop: Shop) -> None:
         answer = await shop.orders.post(URL(path, encoded=True), json=body, headers=staff.once())
         assert answer.status == 404
         assert (await answer.json(content_type=None))["code"] == "not_found"
-    assert (await shop.store.range(prefix=b"stock/")).records == ()
+    assert (await shop.store.range(prefix=b"orders/stock/")).records == ()
 
 
 # --- placing an order -------------------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ async def test_place_and_read_an_order(shop: Shop) -> None:
     assert 0 < order["id"] < 2**53
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [7, 3]
     assert [await shop.on_hand("pot"), await shop.reserved("pot")] == [9, 1]
-    index = (await shop.store.range(prefix=b"user-orders/%d/" % ada.id)).records
+    index = (await shop.store.range(prefix=b"orders/user-orders/%d/" % ada.id)).records
     assert [record.key.rpartition(b"/")[2] for record in index] == [b"%d" % order["id"]]
 
     for reader in (ada, staff):
@@ -244,7 +244,7 @@ async def test_a_users_orders_are_indexed_newest_first(shop: Shop) -> None:
         before = time.time_ns() // 1_000_000
         while time.time_ns() // 1_000_000 == before:  # the index has only milliseconds
             await asyncio.sleep(0)
-    index = (await shop.store.range(prefix=b"user-orders/%d/" % ada.id)).records
+    index = (await shop.store.range(prefix=b"orders/user-orders/%d/" % ada.id)).records
     assert [int(record.key.rpartition(b"/")[2]) for record in index] == placed[::-1]
 
 
@@ -555,7 +555,7 @@ async def test_a_repeated_request_settles_an_unknown_outcome(shop: Shop, monkeyp
 async def test_an_unexpected_error_is_a_500(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    await shop.store.put(b"stock/cup/on_hand", b"many")
+    await shop.store.put(b"orders/stock/cup/on_hand", b"many")
     answer = await shop.order(ada, {"cup": 1})
     found = await problem(answer, 500, "internal")
     assert "number" not in found["detail"]
@@ -594,9 +594,9 @@ async def test_invalid_order_ids(shop: Shop, guess: str) -> None:
 
 async def test_a_stale_token_places_and_reads_nothing(shop: Shop) -> None:
     ada, order_id = await placed(shop)
-    current = await shop.store.get(b"signing-key-current")
+    current = await shop.store.get(b"users/signing-key-current")
     assert current is not None
-    keys = await shop.store.get(b"signing-key/" + current.value)
+    keys = await shop.store.get(b"users/signing-key/" + current.value)
     assert keys is not None
     now = int(time.time())
     stale = jwt.encode(

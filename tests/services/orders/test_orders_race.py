@@ -18,6 +18,7 @@ import pytest
 
 import kvstore
 from services.orders.payments import payment_rules
+from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
 from services.tools.audit.run import Report, audit
 from tests.cluster.harness import until
@@ -189,7 +190,7 @@ async def test_the_auditor_finds_nothing_after_a_race(
             assert report.checked["orders"] == len(crowd.orders)
             assert report.checked["jobs parked"] == 0
             states = Counter[str]()
-            async for record in store.scan(prefix=b"order-state/", keys_only=True):
+            async for record in store.scan(prefix=b"orders/order-state/", keys_only=True):
                 states[record.key.split(b"/")[1].decode()] += 1
             assert not states["pending_payment"], (
                 states
@@ -229,7 +230,7 @@ async def _rest(store: kvstore.Client, paid: PaidShop) -> None:
 
     async def nothing_is_under_way() -> bool:
         await tell_the_provider("POST", "/control/settle")
-        left[:] = [record.key async for record in store.scan(prefix=work_jobs.JOBS, keys_only=True)]
+        left[:] = [record.key async for record in store.scan(prefix=work_jobs.jobs_of(Service.ORDERS), keys_only=True)]
         return not left
 
     await tell_the_provider("PUT", "/control/failures")

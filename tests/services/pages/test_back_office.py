@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 
 from services.pages.staff import overview
+from services.shared.store.owners import Service
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.seed.drawings import picture_for
@@ -147,7 +148,7 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
 
 async def test_a_parked_mail_says_what_it_waits_for_and_can_be_tried_again(pages: Pages) -> None:
     staff = await pages.staff()
-    await pages.store.txn(success=[jobs.put("users.unknown", "password-reset/1/ab_c")])
+    await pages.store.txn(success=[jobs.put(Service.ORDERS, "users.unknown", "password-reset/1/ab_c")])
     await staff.open("/staff/jobs")
     await staff.waits_for("It waits for a person", "#parked")
     await staff.submit(staff.forms().pop())

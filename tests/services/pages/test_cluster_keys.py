@@ -40,27 +40,27 @@ def test_each_key_has_one_printable_text() -> None:
 
 async def test_the_pages_see_only_what_their_key_may_read(store: kvstore.Client) -> None:
     pages = as_program(store, "pages")
-    await put(store, b"order/1", b"order-address/1", b"user/1", b"stock/cup1/on_hand")
+    await put(store, b"orders/order/1", b"orders/order-address/1", b"users/user/1", b"orders/stock/cup1/on_hand")
     assert await pages_of(pages, "") == [[prefix.decode() for prefix in SHOWN]]
-    assert await pages_of(pages, "", "1") == [["order/1", "stock/cup1/on_hand"]]
-    assert await pages_of(pages, "order") == [["order-state/", "order/"]]
+    assert await pages_of(pages, "", "1") == [["orders/order/1", "orders/stock/cup1/on_hand"]]
+    assert await pages_of(pages, "order") == [["orders/order-state/", "orders/order/"]]
     for contains in ("", "1"):
-        assert await browse(pages, "user/", contains, "") == KeyPage([], [], "", is_denied=True)
-    assert await read(pages, "order-address/1") is None
+        assert await browse(pages, "users/user/", contains, "") == KeyPage([], [], "", is_denied=True)
+    assert await read(pages, "orders/order-address/1") is None
 
     await store.access_change("pages", read=[b""])
-    assert await pages_of(pages, "") == [["order-address/", "order/", "stock/", "user/"]]
-    for text in ("", "x" * 5000, "order/2"):
+    assert await pages_of(pages, "") == [["orders/order-address/", "orders/order/", "orders/stock/", "users/user/"]]
+    for text in ("", "x" * 5000, "orders/order/2"):
         assert await read(pages, text) is None
     assert await pages_of(pages, "x" * 5000) == [[]]
 
 
 async def test_a_store_without_access_keys_shows_no_more(tmp_path: Path) -> None:
     async with embedded_store(tmp_path) as store:
-        await put(store, b"order/1", b"signing-key/1")
-        assert await pages_of(store, "", "1") == [["order/1"]]
-        assert (await browse(store, "signing-key/", "", "")).is_denied
-        assert await read(store, "signing-key/1") is None
+        await put(store, b"orders/order/1", b"users/signing-key/1")
+        assert await pages_of(store, "", "1") == [["orders/order/1"]]
+        assert (await browse(store, "users/signing-key/", "", "")).is_denied
+        assert await read(store, "users/signing-key/1") is None
 
 
 async def test_pages_have_each_folder_and_record_once(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:

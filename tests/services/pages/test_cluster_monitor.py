@@ -51,26 +51,31 @@ async def test_the_probes_go_through_the_log_and_store_nothing(store: kvstore.Cl
         assert (view.revision, view.stored_bytes) == (before.revision, before.size_bytes)
         assert not any(one.writes_per_s for one in view.samples)
         assert (await store.status()).commit_index >= before.commit_index + 5
-        await store.put(b"user/1", b"")
+        await store.put(b"users/user/1", b"")
         await seen(monitor, lambda view: any(one.writes_per_s for one in view.samples))
 
 
 async def test_entries_are_the_newest_transactions_that_the_key_may_read(store: kvstore.Client) -> None:
-    await store.put(b"order/0", b"")
-    await store.put(b"user/0", b"")
-    await store.compact((await store.put(b"user/0", b"")).revision)
-    await store.put(b"order/1", b"")
+    await store.put(b"orders/order/0", b"")
+    await store.put(b"users/user/0", b"")
+    await store.compact((await store.put(b"users/user/0", b"")).revision)
+    await store.put(b"orders/order/1", b"")
     async with running(as_program(store, "pages")) as monitor:
         [old] = (await seen(monitor, lambda view: view.entries)).entries
-        assert (old.at_s, old.changes) == (0, [("put", "order/1")])
+        assert (old.at_s, old.changes) == (0, [("put", "orders/order/1")])
 
-        names = [b"user/1", *(b"stock/%d" % number for number in range(5))]
-        await store.txn(success=[kvstore.Delete(b"order/1"), *(kvstore.Put(name, b"") for name in names)])
+        names = [b"users/user/1", *(b"orders/stock/%d" % number for number in range(5))]
+        await store.txn(success=[kvstore.Delete(b"orders/order/1"), *(kvstore.Put(name, b"") for name in names)])
         new = (await seen(monitor, lambda view: view.entries[0].more == 2)).entries[0]
-        assert new.changes == [("delete", "order/1"), ("put", "stock/0"), ("put", "stock/1"), ("put", "stock/2")]
+        assert new.changes == [
+            ("delete", "orders/order/1"),
+            ("put", "orders/stock/0"),
+            ("put", "orders/stock/1"),
+            ("put", "orders/stock/2"),
+        ]
         assert new.at_s > 0
 
-        await asyncio.gather(*(store.put(b"order/%d" % number, b"") for number in range(2000)))  # several rounds
+        await asyncio.gather(*(store.put(b"orders/order/%d" % number, b"") for number in range(2000)))  # several rounds
         last = (await store.status()).revision
         await seen(monitor, lambda view: [one.revision for one in view.entries] == list(range(last, last - 12, -1)))
 
@@ -92,7 +97,7 @@ async def test_the_monitor_waits_for_its_access_key(tmp_path: Path) -> None:
     ):
         assert not (await seen(monitor, lambda view: view.error == "unauthenticated")).nodes
         await ops.access_add("pages", read=[b""], secret=SECRET)
-        await ops.put(b"user/1", b"")
+        await ops.put(b"users/user/1", b"")
         await seen(monitor, lambda view: view.leader and view.entries and not view.error)
 
 
@@ -100,7 +105,7 @@ async def test_a_hanging_leader_and_a_dead_cluster_are_shown(tmp_path: Path) -> 
     async with ClusterProcesses(tmp_path) as cluster, cluster.client() as store, running(store) as monitor:
         first = await seen(monitor, lambda view: [node.role for node in view.nodes].count("follower") == 2)
         cluster.pause(first.leader)
-        await store.put(b"order/1", b"")
+        await store.put(b"orders/order/1", b"")
 
         def is_behind(view: ClusterView) -> bool:
             assert [node.name for node in view.nodes if node.role == "leader"] in ([], [view.leader])

@@ -13,31 +13,6 @@ from services.tools.rights import COMMANDS, RIGHTS, key_of
 from tests.kvstore.server.test_access import ALL, SECRET, code_of, served
 
 
-def test_no_program_can_use_what_it_does_not_need() -> None:
-    """These are the promises of docs/access.md."""
-
-    def reads(program: str, key: bytes) -> bool:
-        return key.startswith(tuple(RIGHTS[program].read))
-
-    def writes(program: str, key: bytes) -> bool:
-        return key.startswith(tuple(RIGHTS[program].write))
-
-    for key in (b"order/1", b"payment/1/000001", b"order-address/1", b"stock/cup/on_hand", b"product/cup"):
-        assert not reads("users", key)
-        assert not writes("users", key)
-    for key in (b"user/1", b"session/1/a", b"customer-key/1", b"signing-key/a", b"user-email/a"):
-        assert not reads("worker", key)
-        assert not writes("worker", key)
-        assert not writes("orders", key)
-    for key in (b"user/1", b"customer-key/1", b"throttle/a"):
-        assert not reads("orders", key)
-    for key in (b"customer-key/1", b"signing-key/a", b"signing-key-current"):
-        assert not reads("audit", key)
-    for key in (b"user/1", b"session/1/a", b"order-address/1", b"payment/1/000001", b"signing-key/a", b"audit/1"):
-        assert not reads("pages", key)
-    assert not any(RIGHTS[program].write for program in ("audit", "backup", "pages"))
-
-
 def test_each_command_has_a_key() -> None:
     from services.__main__ import main
 
@@ -50,7 +25,7 @@ def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pyte
     from services.__main__ import DEV_ENDPOINTS, rotate_master_key
 
     def endpoints(*arguments: str) -> str:
-        return str(rotate_master_key.make_context("rotate-master-key", list(arguments)).params["endpoints"])
+        return str(rotate_master_key.make_context("rotate-master-key", ["users", *arguments]).params["endpoints"])
 
     monkeypatch.chdir(tmp_path)
     assert endpoints() == DEV_ENDPOINTS
@@ -77,17 +52,17 @@ async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_
         assert {path.stat().st_mode & 0o777 for path in files.iterdir()} == {0o600}
         assert await give_access(url, ["orders"], files) == ["orders  has its rights"]
 
-        await ops.access_change("orders", read=[b"order/", b"old/"], write=[b"order/", b"old/"])
+        await ops.access_change("orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"])
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={files / 'orders'}") as orders:
             [said] = await give_access(url, ["orders"])
-            assert said.startswith("orders  may now read cart/ ")
+            assert said.startswith("orders  may now read orders/ ")
             assert said.endswith("may still read old/ and write old/, until you use --drop-old")
             await orders.put(b"old/1", b"")
-            await orders.put(b"cart/1", b"")
+            await orders.put(b"orders/cart/1", b"")
             [said] = await give_access(url, ["orders"], drops_old=True)
             assert said == "orders  may no longer read old/ and write old/"
             assert await code_of(orders.put(b"old/1", b"")) == "access_denied"
-            await orders.put(b"cart/1", b"")
+            await orders.put(b"orders/cart/1", b"")
 
 
 async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:

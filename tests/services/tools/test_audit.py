@@ -62,7 +62,7 @@ def test_there_is_a_damage_for_each_check() -> None:
 
 async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: Damaged) -> None:
     for number in range(KEPT_OF_CODE_MAX + 10):
-        await damaged.put(f"order-state/confirmed/{number:016d}", b"")
+        await damaged.put(f"orders/order-state/confirmed/{number:016d}", b"")
     report = await damaged.audit()
     assert report.counts == {"state_index": KEPT_OF_CODE_MAX + 10}
     assert len(report.violations) == KEPT_OF_CODE_MAX
@@ -74,7 +74,7 @@ async def test_the_auditor_reads_the_store_at_one_revision(damaged: Damaged, mon
 
     async def read_late(view: Any) -> Any:
         work = await read_jobs(view)
-        for prefix in ("order/", "payment/", "stock/"):
+        for prefix in ("orders/order/", "orders/payment/", "orders/stock/"):
             await damaged.delete_all(prefix)
         return work
 
@@ -150,9 +150,9 @@ def test_the_command_lists_the_checks() -> None:
 
 
 def test_data_of_a_record_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    found = Violation("record_key", "order/\x1b[2J", "one", "two\x9b31m")
+    found = Violation("record_key", "orders/order/\x1b[2J", "one", "two\x9b31m")
     report = Report(1, False, 1, {}, {"record_key": 1}, [found], False, 0, 1, 0.0)
     print_report(report)
     out = capsys.readouterr().out
-    assert "order/\\x1b[2J" in out
+    assert "orders/order/\\x1b[2J" in out
     assert not {"\x1b", "\x9b"} & set(out)

@@ -97,7 +97,8 @@ async def everything_printed_works(statistics: dict[str, object]) -> None:
     shell = await asyncio.create_subprocess_exec(
         "sh", "-e", "-c", script,
         cwd="/", env={
-            "PATH": os.defpath, "STAFF_PASSWORD": secrets.token_hex(12), MASTER_KEY: os.environ[MASTER_KEY],
+            "PATH": os.defpath, "STAFF_PASSWORD": secrets.token_hex(12),
+            **{name: os.environ[name] for name in MASTER_KEY.values()},
         },
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip

@@ -45,12 +45,12 @@ async def keys(store: kvstore.Client, prefix: bytes) -> list[bytes]:
 async def check_stock(store: kvstore.Client) -> None:
     """Check for every product that the stock on hand is the sum of its adjustments."""
     levels: dict[str, int] = collections.defaultdict(int)
-    async for record in store.scan(prefix=b"stock/"):
+    async for record in store.scan(prefix=b"orders/stock/"):
         if b"/adjustment/" in record.key:
             adjustment = decode_adjustment(record.value)
             levels[adjustment.sku] += adjustment.delta
             assert adjustment.reason
-    held = [record async for record in store.scan(prefix=b"stock/") if record.key.endswith(b"/on_hand")]
+    held = [record async for record in store.scan(prefix=b"orders/stock/") if record.key.endswith(b"/on_hand")]
     assert {record.key.split(b"/")[1].decode(): int(record.value) for record in held} == levels
 
 
@@ -167,7 +167,7 @@ async def test_only_products_without_a_picture_get_one(store: kvstore.Client) ->
 async def test_users_sign_in_and_have_their_addresses(shop: Shop) -> None:
     loading = await load_users(shop.store, 1, 40, PASSWORD, ignore)
     assert (loading.created, loading.existing) == (40, 0)
-    for prefix in (b"user/", EMAILS, NEWEST, ROLES, b"audit/"):
+    for prefix in (b"users/user/", EMAILS, NEWEST, ROLES, b"users/audit/entry/"):
         assert len(await keys(shop.store, prefix)) >= 40, prefix
     wanted = user(1, 7, PASSWORD)
     person = await shop.sign_in(wanted.account.email, PASSWORD)
@@ -213,10 +213,10 @@ async def test_two_simultaneous_runs_load_everything_once(store: kvstore.Client)
     assert sum(loading.existing for loading in loadings) == 90
     await check_indexes(store)
     await check_stock(store)
-    assert len(await keys(store, b"product/")) == 90
+    assert len(await keys(store, b"orders/product/")) == 90
     loadings = await asyncio.gather(*(load_users(store, 1, 60, PASSWORD, ignore) for _ in range(2)))
     assert sum(loading.created for loading in loadings) == 60
-    for prefix in (b"user/", EMAILS, NEWEST, ROLES):
+    for prefix in (b"users/user/", EMAILS, NEWEST, ROLES):
         assert len(await keys(store, prefix)) == 60, prefix
 
 
@@ -224,7 +224,7 @@ async def test_two_simultaneous_runs_load_everything_once(store: kvstore.Client)
 async def test_a_password_that_is_too_weak_is_refused(store: kvstore.Client, password: str) -> None:
     with pytest.raises(Problem):
         await load_users(store, 1, 1, password, ignore)
-    assert await keys(store, b"user/") == []
+    assert await keys(store, b"users/user/") == []
 
 
 async def test_the_command(tmp_path: Path) -> None:
@@ -236,7 +236,7 @@ async def test_the_command(tmp_path: Path) -> None:
         assert (first["products_created"], first["products_existing"]) == (12, 0)
         assert (first["users_created"], first["users_existing"]) == (10, 0)
         async with cluster.client() as store:
-            assert len(await keys(store, b"picture/product/")) == 12
+            assert len(await keys(store, b"orders/picture/product/")) == 12
         assert (first["email"], first["password"]) == (user(1, 1, PASSWORD).account.email, PASSWORD)
         code, out = await command(*arguments)
         assert code == 0, out

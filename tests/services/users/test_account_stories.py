@@ -12,6 +12,7 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.ids import timestamp
+from services.shared.store.owners import Service
 from services.shared.store.sessions import session_key
 from services.shared.web.paging import Page
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Caller, Role
@@ -101,7 +102,7 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
 
     last_order_ms = story.now_ms + TOKEN_GONE_AFTER_S * 1000
     assert erased == ErasedUser(ada, story.now_ms, last_order_ms + 30 * DAY_MS, last_order_ms + 120 * DAY_MS)
-    (job,) = [jobs.decode_job(record.value) async for record in store.scan(prefix=jobs.JOBS)]
+    (job,) = [jobs.decode_job(record.value) async for record in store.scan(prefix=jobs.jobs_of(Service.ORDERS))]
     assert (job.subject, job.due_ms) == (str(ada), last_order_ms)
     assert job.arguments == {"by_ms": last_order_ms + 90 * DAY_MS}
 

@@ -9,7 +9,8 @@ import pytest
 
 import kvstore
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AUDIT, KEPT_S
+from services.shared.store.audit_log import KEPT_S, entries_of
+from services.shared.store.owners import Service
 from services.shared.web.signing_keys import CURRENT_AGE_S, CURRENT_KEY, KEY_PREFIX, OLD_KEPT_S, SigningKeys, rotate
 from services.shared.web.tokens import TOKEN_TTL_S, Role, Tokens
 from services.users.records import erased_key, user_key
@@ -166,7 +167,7 @@ async def test_a_user_who_signs_in_while_being_blocked_gets_no_session(shop: Sho
     signed, blocked, _ = await asyncio.gather(sign_in(), block(shop, admin, ada.id), sign_in())
     assert blocked.status == 200
     assert signed.status in (201, 403)
-    found = await shop.store.range(prefix=b"session/%d/" % ada.id)
+    found = await shop.store.range(prefix=b"users/session/%d/" % ada.id)
     assert found.records == ()
 
 
@@ -207,7 +208,7 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
     ):
         page = await read(shop, f"/v1/audit?user={user_id}", admin)
         assert [one["action"] for one in page["data"]] == actions
-    for record in (await shop.store.range(prefix=AUDIT)).records:
+    for record in (await shop.store.range(prefix=entries_of(Service.USERS))).records:
         assert (await shop.store.lease_status(record.lease)).ttl_ms >= KEPT_S * 1000
         assert ada.email.encode() not in record.value
 
@@ -265,7 +266,7 @@ async def test_a_rotation_is_in_the_audit_log(shop: Shop, drop_old: bool, said: 
 async def test_an_id_of_an_erased_account_is_not_used_again(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = iter([7, 8])
     monkeypatch.setattr("services.shared.store.ids.Ids.next", lambda self: next(drawn))
-    await shop.store.put(erased_key(7), b"{}")
+    await shop.store.put(erased_key(Service.USERS, 7), b"{}")
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     answer = await shop.users.post("/v1/users", json=body)
     assert (await answer.json())["id"] == 8

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from services.contracts.jobs import FORGET_CUSTOMER
-from services.shared.store.audit_log import AUDIT, AuditEntry, activity_of
+from services.shared.store.audit_log import AuditEntry, activity_of, entries_of
 from services.shared.store.ids import timestamp
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
 from services.shared.store.sealing import sealed_part
 from services.shared.store.sessions import sessions_of
@@ -43,9 +44,9 @@ async def everything(shop: Shop) -> bytes:
 async def everything_readable(shop: Shop) -> bytes:
     """Return all records in lower case, also as somebody with the master key can read them. Counts of attempts are left
     out: they keep an address for some hours, but not the person behind it."""
-    personal, found = PersonalData(shop.store), []
+    personal, found = PersonalData(shop.store, Service.USERS), []
     async for record in shop.store.scan(b"", b""):
-        if record.key.startswith(b"throttle/"):
+        if record.key.startswith(b"users/throttle/"):
             continue
         found += [record.key, record.value]
         found += [(await personal.open_text(text.decode())).encode() for text in SEALED_TEXT.findall(record.value)]
@@ -135,7 +136,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     answer = await erase(shop, ada)
     assert answer.status == 200
     erased = await answer.json()
-    stored = await shop.store.get(erased_key(ada.id))
+    stored = await shop.store.get(erased_key(Service.USERS, ada.id))
     assert stored is not None
     tombstone = decode_erased(stored.value)
     assert tombstone.free_by_ms - tombstone.erased_ms == (Retention().backups_s + TOKEN_GONE_AFTER_S) * 1000
@@ -147,7 +148,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000
     [(job, by_ms)] = [
         (found, found.arguments["by_ms"])
-        for record in (await shop.store.range(prefix=jobs.JOBS)).records
+        for record in (await shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
         if (found := jobs.decode_job(record.value)).kind == FORGET_CUSTOMER
     ]
     assert job.due_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
@@ -160,13 +161,15 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     after = await everything_readable(shop)
     assert [trace for trace in traces if trace in after] == []
     assert b"lovelace" not in (await everything(shop)).lower()
-    for key in (user_key(ada.id), known_key(ada.id), email_change_key(ada.id), customer_key(ada.id)):
+    for key in (user_key(ada.id), known_key(ada.id), email_change_key(ada.id), customer_key(Service.USERS, ada.id)):
         assert await shop.store.get(key) is None
-    for prefix in (addresses_of(ada.id), mailed_of(ada.id), sessions_of(ada.id), activity_of(ada.id)):
+    for prefix in (addresses_of(ada.id), mailed_of(ada.id), sessions_of(ada.id), activity_of(Service.USERS, ada.id)):
         assert (await shop.store.range(prefix=prefix)).records == ()
     # The events stay, but they do not name the person.
-    values = [record.value async for record in shop.store.scan(prefix=AUDIT)]
-    entries = await PersonalData(shop.store).decode_all(AuditEntry, values)  # as a new process reads them
+    values = [record.value async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
+    entries = await PersonalData(shop.store, Service.USERS).decode_all(
+        AuditEntry, values
+    )  # as a new process reads them
     about = [entry for entry in entries if entry.subject == ada.id]
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
     assert {(entry.address, entry.user_agent) for entry in about} == {("", "")}
@@ -182,8 +185,8 @@ async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     assert answer.status == 200, await answer.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
     assert await no_jobs(shop.store)
-    values = [record.value async for record in shop.store.scan(prefix=AUDIT)]
-    entries = await personal_data(shop.store).decode_all(AuditEntry, values)
+    values = [record.value async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
+    entries = await personal_data(shop.store, Service.USERS).decode_all(AuditEntry, values)
     about = {entry.action: entry for entry in entries if entry.subject == ada.id}
     changed = about["role_changed"]
     assert (changed.address, changed.user_agent, changed.details) == (

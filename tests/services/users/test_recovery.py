@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.shared.store.audit_log import AUDIT, outline_entry
+from services.shared.store.audit_log import entries_of, outline_entry
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.sessions import sessions_of
 from services.shared.web.serve import CannotServe
 from services.shared.work import jobs
@@ -150,7 +151,7 @@ async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
 
 async def no_jobs(store: kvstore.Client) -> bool:
     async with asyncio.timeout(PATIENCE_S):
-        while (await store.range(prefix=jobs.jobs_of("users"))).records:
+        while (await store.range(prefix=jobs.jobs_of(Service.USERS))).records:
             await asyncio.sleep(0.01)
     return True
 
@@ -204,7 +205,7 @@ async def test_an_outdated_mail_is_not_sent(shop: Shop) -> None:
     job = json.loads(put.value)
     long_ago = now_ms() - 3_600_000
     old = json.dumps({**job, "created_ms": long_ago, "due_ms": long_ago}).encode()
-    await shop.store.put(jobs.job_key(KIND, job["subject"], long_ago, "users"), old)
+    await shop.store.put(jobs.job_key(Service.USERS, KIND, job["subject"], long_ago), old)
     assert await no_jobs(shop.store)
     assert shop.outbox.mails == []
 
@@ -321,7 +322,7 @@ async def test_the_audit_log_has_changes_of_emails_and_passwords(shop: Shop) -> 
     token = (await shop.outbox.next("email-change")).token
     assert (await confirm(shop, ada, token)).status == 204
     assert (await complete(shop, await mailed_token(shop, "new@example.com"))).status == 204
-    entries = [outline_entry(record.value) async for record in shop.store.scan(prefix=AUDIT)]
+    entries = [outline_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
     who = {entry.action: (entry.actor, entry.subject) for entry in entries}
     for action in ("email_change_requested", "email_changed", "password_reset"):
         assert who[action] == (ada.id, ada.id)

@@ -9,8 +9,9 @@ import pytest
 
 import kvstore
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AUDIT, outline_entry
+from services.shared.store.audit_log import entries_of, outline_entry
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.sessions import sessions_of
 from services.shared.web import tracing
 from services.shared.web.ended_sessions import AGE_MAX_S, ALL_EVERY_S, ENDED, POLL_EVERY_S, EndedSessions, ended_key
@@ -219,7 +220,7 @@ async def test_the_audit_log_names_each_ended_session(shop: Shop) -> None:
     for token in (stolen["refresh_token"], (await refreshed(shop, stolen["refresh_token"]))["refresh_token"]):
         await refreshed(shop, token)
     await problem(await refresh(shop, stolen["refresh_token"]), 401, "refresh_token_reused")
-    entries = [outline_entry(record.value) async for record in shop.store.scan(prefix=AUDIT)]
+    entries = [outline_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
     said = {entry.action: (entry.actor, entry.subject, entry.details) for entry in entries}
     assert said["session_ended"] == (ada.id, ada.id, {"session": phone["session_id"]})
     # Nobody knows which of the two people it was.
@@ -384,7 +385,7 @@ async def test_simultaneous_sign_ins_succeed_and_leave_no_count_of_attempts(shop
     ada = await shop.register()
     await asyncio.gather(*(sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"}) for _ in range(4)))
     assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == 5
-    for record in (await shop.store.range(prefix=b"throttle/sign-in-")).records:
+    for record in (await shop.store.range(prefix=b"users/throttle/sign-in-")).records:
         assert b'"level":0.0' in record.value
 
 

@@ -11,6 +11,7 @@ import pytest
 
 import kvstore
 from services.shared.problems import Problem
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.throttle import (
     MAIL_ACCOUNT,
@@ -25,7 +26,7 @@ from tests.services.helpers.shop import PASSWORD, Shop, plain_headers, problem
 
 
 async def records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
-    return (await store.range(prefix=b"throttle/")).records
+    return (await store.range(prefix=b"users/throttle/")).records
 
 
 class Setup:
@@ -110,7 +111,7 @@ async def test_simultaneous_attempts_do_not_get_around_the_throttle(store: kvsto
     setup, count = Setup(store), AttemptCounter(SIGN_IN_PAIR, "a/x")
     waits = await asyncio.gather(*(setup.wait_s(count) for _ in range(20)))
     assert waits.count(0) <= SIGN_IN_PAIR.free + 1
-    (record,) = (await store.range(prefix=b"throttle/")).records
+    (record,) = (await store.range(prefix=b"users/throttle/")).records
     assert (await store.lease_status(record.lease)).ttl_ms >= SIGN_IN_PAIR.level_max * SIGN_IN_PAIR.leak_s * 1000
 
 
@@ -131,7 +132,7 @@ async def fill(shop: Shop, rule: Any, whom: str) -> None:
 
 
 async def account_names(shop: Shop) -> list[str]:
-    found = await shop.store.range(prefix=f"throttle/{SIGN_IN_ACCOUNT.name}/".encode(), keys_only=True)
+    found = await shop.store.range(prefix=f"users/throttle/{SIGN_IN_ACCOUNT.name}/".encode(), keys_only=True)
     return [record.key.decode().rpartition("/")[2] for record in found.records]
 
 
@@ -185,15 +186,15 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
 
 
 async def test_one_address_over_many_accounts(shop: Shop) -> None:
-    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store).hide("203.0.113.66"))
+    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).hide("203.0.113.66"))
     await problem(await sign_in(shop, "a@example.com", "guess", "203.0.113.66"), 429, "sign_in_throttled")
     assert (await sign_in(shop, "a@example.com", "guess", "203.0.113.67")).status == 401
-    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store).hide("2001:db8:1:200::"))
+    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).hide("2001:db8:1:200::"))
     await problem(await sign_in(shop, "a@example.com", "guess", "2001:db8:1:2ff::99"), 429, "sign_in_throttled")
 
 
 async def test_registrations_from_one_address(shop: Shop) -> None:
-    await fill(shop, REGISTRATION, await personal_data(shop.store).hide("203.0.113.66"))
+    await fill(shop, REGISTRATION, await personal_data(shop.store, Service.USERS).hide("203.0.113.66"))
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     headers = {"X-Forwarded-For": "203.0.113.66"}
     answer = await shop.users.post("/v1/users", json=body, headers=headers)
@@ -230,6 +231,6 @@ async def test_every_count_of_attempts_ends(shop: Shop) -> None:
     for password in ("guess", PASSWORD):
         body = {"email": ada.email, "password": password}
         await shop.users.post("/v1/sessions", json=body, headers={"X-Forwarded-For": "203.0.113.7"})
-        counts = (await shop.store.range(prefix=b"throttle/")).records
+        counts = (await shop.store.range(prefix=b"users/throttle/")).records
         assert counts
         assert [record.key for record in counts if not record.lease] == []

@@ -84,7 +84,7 @@ async def test_an_email_is_registered_once_in_any_spelling(shop: Shop) -> None:
 async def test_only_one_of_many_simultaneous_registrations_gets_the_email(shop: Shop) -> None:
     answers = await asyncio.gather(*(shop.users.post("/v1/users", json=ADA) for _ in range(8)))
     assert sorted(answer.status for answer in answers) == [201] + [409] * 7
-    users = await shop.store.range(prefix=b"user/")
+    users = await shop.store.range(prefix=b"users/user/")
     assert len(users.records) == 1
 
 
@@ -233,7 +233,7 @@ async def problem_404(shop: Shop, path: str, headers: dict[str, str]) -> None:
 async def signing_key(shop: Shop) -> tuple[str, bytes]:
     current = await shop.store.get(CURRENT_KEY)
     assert current is not None
-    record = await shop.store.get(b"signing-key/" + current.value)
+    record = await shop.store.get(b"users/signing-key/" + current.value)
     assert record is not None
     return current.value.decode(), base64.b64decode(json.loads(record.value)["secret"])
 
@@ -329,7 +329,7 @@ async def test_simultaneous_starts_create_only_one_signing_key(shop: Shop) -> No
     issuers = [Tokens(SigningKeys(shop.store)) for _ in range(8)]
     issued = await asyncio.gather(*(tokens.issue(7, Role.CUSTOMER) for tokens in issuers))
     assert len({jwt.get_unverified_header(token)["kid"] for token in issued}) == 1
-    assert len((await shop.store.range(prefix=b"signing-key/")).records) == 1
+    assert len((await shop.store.range(prefix=b"users/signing-key/")).records) == 1
     for token in issued:
         assert (await issuers[0].verify(f"Bearer {token}")).user_id == 7
 
@@ -341,19 +341,19 @@ async def test_a_rotated_key_is_picked_up_and_a_removed_one_refused(shop: Shop) 
     assert (await tokens.verify(f"Bearer {old}")).user_id == 7
     # Another process adds a new key and uses it from now on.
     kid, _ = await signing_key(shop)
-    record = await shop.store.get(b"signing-key/" + kid.encode())
+    record = await shop.store.get(b"users/signing-key/" + kid.encode())
     assert record is not None
     fresh = msgspec.json.encode(
         {**json.loads(record.value), "kid": "new", "secret": base64.b64encode(b"n" * 32).decode()}
     )
-    await shop.store.put(b"signing-key/new", fresh)
+    await shop.store.put(b"users/signing-key/new", fresh)
     await shop.store.put(CURRENT_KEY, b"new")
     rotated = jwt.encode(claims(8), b"n" * 32, ALGORITHM, headers={"kid": "new"})
     now[0] += 61  # longer than keys are cached
     assert (await tokens.verify(f"Bearer {rotated}")).user_id == 8
     assert (await tokens.verify(f"Bearer {old}")).user_id == 7
     assert jwt.get_unverified_header(await tokens.issue(7, Role.CUSTOMER))["kid"] == "new"
-    await shop.store.delete(b"signing-key/" + kid.encode())
+    await shop.store.delete(b"users/signing-key/" + kid.encode())
     now[0] += 61  # longer than keys are cached
     with pytest.raises(Problem):
         await tokens.verify("Bearer " + jwt.encode(claims(8), b"n" * 32, ALGORITHM, headers={"kid": "unknown"}))
@@ -402,9 +402,9 @@ async def test_a_process_that_only_signs_uses_a_new_key_within_a_minute(shop: Sh
     now = [1000.0]
     keys = SigningKeys(shop.store, clock_s=lambda: now[0])
     old = await keys.current()
-    record = await shop.store.get(b"signing-key/" + old.kid.encode())
+    record = await shop.store.get(b"users/signing-key/" + old.kid.encode())
     assert record is not None
-    await shop.store.put(b"signing-key/new", msgspec.json.encode({**json.loads(record.value), "kid": "new"}))
+    await shop.store.put(b"users/signing-key/new", msgspec.json.encode({**json.loads(record.value), "kid": "new"}))
     await shop.store.put(CURRENT_KEY, b"new")
     now[0] += 60
     assert (await keys.current()).kid == old.kid  # the store is not asked for each token

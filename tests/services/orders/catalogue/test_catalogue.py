@@ -105,18 +105,18 @@ async def test_indexes_change_with_their_product(shop: Shop) -> None:
     staff = await shop.staff()
     await put(shop, staff, "cup-1", name="Blue cup", category="kitchen")
     assert [record.key for record in (await shop.store.range(prefix=b"product-")).records] == [
-        b"product-category/kitchen/cup-1",
-        b"product-word/1/cup-1",
-        b"product-word/blue/cup-1",
-        b"product-word/cup/cup-1",
+        b"orders/product-category/kitchen/cup-1",
+        b"orders/product-word/1/cup-1",
+        b"orders/product-word/blue/cup-1",
+        b"orders/product-word/cup/cup-1",
     ]
-    assert [record.key for record in (await shop.store.range(prefix=SKUS)).records] == [b"sku/cup-1/cup-1"]
+    assert [record.key for record in (await shop.store.range(prefix=SKUS)).records] == [b"orders/sku/cup-1/cup-1"]
     await put(shop, staff, "cup-1", name="Red cup", category="table")
     assert [record.key for record in (await shop.store.range(prefix=b"product-")).records] == [
-        b"product-category/table/cup-1",
-        b"product-word/1/cup-1",
-        b"product-word/cup/cup-1",
-        b"product-word/red/cup-1",
+        b"orders/product-category/table/cup-1",
+        b"orders/product-word/1/cup-1",
+        b"orders/product-word/cup/cup-1",
+        b"orders/product-word/red/cup-1",
     ]
     await put(shop, staff, "cup-1", name="Red cup", category="")
     assert await check_indexes(shop.store) == 4
@@ -129,7 +129,7 @@ async def test_a_refused_change_leaves_the_indexes_as_they_were(shop: Shop) -> N
     answer = await shop.orders.put("/v1/products/cup", json={**CUP, "name": "Red cup"}, headers=headers)
     await problem(answer, 412, "precondition_failed")
     assert await check_indexes(shop.store) == 3
-    assert (await shop.store.get(b"product-word/blue/cup")) is not None
+    assert (await shop.store.get(b"orders/product-word/blue/cup")) is not None
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -168,7 +168,10 @@ def test_a_change_of_a_product_writes_only_changed_index_entries() -> None:
     same = product_operations(Product("cup", "Blue cup", 2, "EUR", 2, category="kitchen", created_ms=1), before)
     assert len(same) == 1
     moved = product_operations(Product("cup", "Red cup", 2, "EUR", 2, category="kitchen", created_ms=1), before)
-    assert moved[1:] == [kvstore.Put(b"product-word/red/cup", b""), kvstore.Delete(b"product-word/blue/cup")]
+    assert moved[1:] == [
+        kvstore.Put(b"orders/product-word/red/cup", b""),
+        kvstore.Delete(b"orders/product-word/blue/cup"),
+    ]
 
 
 # --- archived products ------------------------------------------------------------------------------------------------

@@ -169,9 +169,9 @@ async def test_an_old_index_entry_does_not_show_its_product(store: kvstore.Clien
     """A product may change after the index was read and before its record is read. The test simply
     leaves an old index entry."""
     await fill(store, product("cup", "Blue cup", category="kitchen"))
-    await store.put(b"product-category/garden/cup", b"")
-    await store.put(b"product-word/red/cup", b"")
-    await store.put(b"product-word/red/gone", b"")
+    await store.put(b"orders/product-category/garden/cup", b"")
+    await store.put(b"orders/product-word/red/cup", b"")
+    await store.put(b"orders/product-word/red/gone", b"")
     assert await skus(store, category="garden") == []
     assert await skus(store, q="red") == []
 

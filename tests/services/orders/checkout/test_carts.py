@@ -83,7 +83,7 @@ async def ordered(shop: Shop, person: Person, path: str) -> int:
 
 async def records(shop: Shop, person: Person) -> tuple[int, int, int]:
     """Return the number of all carts, of this person's carts, and of this person's active carts."""
-    prefixes = (b"cart/", carts_of(person.id), active_carts_of(person.id))
+    prefixes = (b"orders/cart/", carts_of(person.id), active_carts_of(person.id))
     carts, own, active = [len((await shop.store.range(prefix=prefix)).records) for prefix in prefixes]
     return carts, own, active
 

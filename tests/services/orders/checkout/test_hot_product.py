@@ -140,15 +140,15 @@ async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: 
         await cluster.converged()
         numbers = {}
         for name in ("on_hand", "reserved"):
-            record = await store.get(f"stock/{SKU}/{name}".encode())
+            record = await store.get(f"orders/stock/{SKU}/{name}".encode())
             assert record is not None
             numbers[name] = int(record.value)
         assert numbers == {"on_hand": 0, "reserved": STOCK}
-        stored = {json.loads(record.value)["id"] async for record in store.scan(prefix=b"order/")}
+        stored = {json.loads(record.value)["id"] async for record in store.scan(prefix=b"orders/order/")}
         assert stored == {order["id"] for order in placed}
-        index = [record.key async for record in store.scan(prefix=b"user-orders/", keys_only=True)]
+        index = [record.key async for record in store.scan(prefix=b"orders/user-orders/", keys_only=True)]
         assert {int(key.rpartition(b"/")[2]) for key in index} == stored
         assert len(index) == STOCK
-        answered = [json.loads(record.value)["status"] async for record in store.scan(prefix=b"idem/")]
+        answered = [json.loads(record.value)["status"] async for record in store.scan(prefix=b"orders/idem/")]
         assert answered.count(201) == STOCK + 1  # and the adjustment of the stock
         print(f"resent {sale.resent}, replayed {sale.replayed}, at the kill {placed_at_kill}, {dict(sale.other)}")

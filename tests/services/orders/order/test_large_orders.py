@@ -65,7 +65,7 @@ async def test_an_order_larger_than_one_result_can_be_read_and_changed(store: kv
             assert record is not None
             await store.put(key, json.dumps({**json.loads(record.value), "reason": "r" * 400_000}).encode())
         with pytest.raises(kvstore.Refused, match="result"):
-            await store.txn(success=[kvstore.Range(order_key(order_id)), kvstore.Range(b"return/", b"return0")])
+            await store.txn(success=[kvstore.Range(order_key(order_id)), kvstore.Range(b"orders/return/", b"return0")])
         returns = await shop.orders.get(f"{path}/returns", headers=buyer.headers)
         assert [one["number"] for one in await returns.json()] == [1, 2, 3]
         rejected = await shop.orders.post(f"{path}/returns/2/reject", json={"note": "no"}, headers=staff.once())

@@ -13,6 +13,7 @@ import kvstore
 from services.orders.payments import reconciliation_rounds
 from services.orders.payments.provider import DeclineCode, Declined, Result, Succeeded
 from services.orders.payments.sandbox import SandboxProvider
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
@@ -257,7 +258,12 @@ async def test_the_reconciliation_finds_changes_without_a_webhook(
         for number, order in enumerate(orders):
             await paid.becomes(order, refunded=100 + number)
         await paid.stop_workers()
-        keys = [record.key async for record in store.scan(jobs.JOBS, kvstore.prefix_end(jobs.JOBS))]
+        keys = [
+            record.key
+            async for record in store.scan(
+                jobs.jobs_of(Service.ORDERS), kvstore.prefix_end(jobs.jobs_of(Service.ORDERS))
+            )
+        ]
         assert sum(reconciliation_rounds.RECONCILE_JOB.encode() in key for key in keys) == len(
             reconciliation_rounds.ROUNDS
         )
@@ -291,7 +297,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
         await paid.did(paid.staff, f"{path}/1/deliver")
         await paid.stop_workers()
         monkeypatch.setattr(reconciliation_rounds, "ENDED_FOR_MS", 0)
-        job = jobs.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
+        job = jobs.Job(Service.ORDERS, reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
         await store.put(job.key, msgspec.json.encode(job))
         async with store.lease(10.0) as lease:
             record = await store.get(job.key)
@@ -299,7 +305,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
             run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
             assert run is not None
             await reconciliation_rounds.look(store, run)
-        (left,) = (await store.range(prefix=jobs.JOBS)).records
+        (left,) = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
         assert jobs.decode_job(left.value).kind == reconciliation_rounds.RECONCILE_JOB
 
 
@@ -309,9 +315,9 @@ async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: Pa
     order = await _paid(paid)
     await paid.stop_workers()
     store, subject = paid.shop.store, f"{order['id']}-1"
-    for record in (await store.range(prefix=jobs.JOBS)).records:
+    for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records:
         await store.delete(record.key)
-    asked = jobs.put("payment", subject, once=True, is_regular=is_regular)
+    asked = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
     await store.txn(success=[asked])
     # nothing listens there
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
@@ -322,7 +328,10 @@ async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: Pa
 
     await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
     await paid.stop_workers()
-    left = [jobs.decode_job(record.value).kind for record in (await store.range(prefix=jobs.JOBS)).records]
+    left = [
+        jobs.decode_job(record.value).kind
+        for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
+    ]
     assert left == ([] if is_regular else ["payment"])
 
 
@@ -336,17 +345,17 @@ async def test_repeated_requests_during_an_outage_of_the_provider_leave_one_job(
     order = await _paid(paid)
     await paid.stop_workers()
     store = paid.shop.store
-    for record in (await store.range(prefix=jobs.JOBS)).records:
+    for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records:
         await store.delete(record.key)
     # nothing listens there
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
     paid._working = [paid.start_worker()]
 
     async def has_ended() -> bool:
-        return await store.get(jobs.job_key("payment", f"{order['id']}-1", 0)) is None
+        return await store.get(jobs.job_key(Service.ORDERS, "payment", f"{order['id']}-1", 0)) is None
 
     for _ in range(3):
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
     await paid.stop_workers()
-    assert len((await store.range(prefix=jobs.JOBS)).records) == 1
+    assert len((await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records) == 1

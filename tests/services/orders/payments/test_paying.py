@@ -14,6 +14,7 @@ from services.orders.order.records import attention_key
 from services.orders.payments.provider import Capture, Operation, ProviderRefused, request_key
 from services.orders.payments.sandbox import SandboxProvider
 from services.shared.store.ids import timestamp
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
@@ -398,7 +399,7 @@ async def test_a_payment_approved_in_time_counts_even_if_noticed_late(store: kvs
 
 async def test_an_order_does_not_expire_before_its_time(paid: PaidShop) -> None:
     order = await paid.placed()
-    early = jobs.put("expire", str(order["id"]))
+    early = jobs.put(Service.ORDERS, "expire", str(order["id"]))
     await paid.shop.store.txn(success=[early])
 
     async def done() -> bool:
@@ -406,7 +407,7 @@ async def test_an_order_does_not_expire_before_its_time(paid: PaidShop) -> None:
 
     await until(done, PATIENCE_S, "the job is done", poll_s=0.02)
     assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-    (left,) = (await paid.shop.store.range(prefix=jobs.JOBS)).records
+    (left,) = (await paid.shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
     assert timestamp(jobs.decode_job(left.value).due_ms) == order["expires_at"]
 
 
@@ -416,7 +417,7 @@ async def test_a_customer_who_keeps_coming_back_causes_only_one_job(paid: PaidSh
     await paid.payment_becomes(order, "requires_action")
 
     async def due() -> list[jobs.Job]:
-        found = (await paid.shop.store.range(prefix=jobs.JOBS)).records
+        found = (await paid.shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
         return [job for job in (jobs.decode_job(one.value) for one in found) if job.kind == "payment"]
 
     async def nothing_at_once() -> bool:
@@ -512,12 +513,15 @@ async def test_an_order_with_a_parked_job_needs_attention_and_can_be_cancelled(
         name = f"payment/{order['id']}-1".encode()
 
         async def parked() -> bool:
-            return await store.get(jobs.PARKED + name) is not None
+            return await store.get(jobs.parked_of(Service.ORDERS) + name) is not None
 
         await until(parked, PATIENCE_S, "a parked job", poll_s=0.02)
         details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
         assert details["needs_attention"] == "provider_unknown"
-        job, attention = await store.get(jobs.PARKED + name), await store.get(attention_key(order["id"]))
+        job, attention = (
+            await store.get(jobs.parked_of(Service.ORDERS) + name),
+            await store.get(attention_key(order["id"])),
+        )
         assert job is not None
         assert attention is not None
         assert job.mod_revision == attention.mod_revision  # one transaction wrote both

@@ -9,6 +9,7 @@ import pytest
 
 from services.orders.order.records import NOTES, Note, note_key
 from services.orders.staff.notes import NOTES_MAX
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
 from services.tools.audit.run import audit
 from tests.services.helpers.paid_shop import PaidShop
@@ -62,7 +63,7 @@ async def test_texts_and_their_number_are_bounded(paid: PaidShop) -> None:
     for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
         await problem(await paid.say(paid.staff, path, {"text": text}), 422, "invalid_body")
     for number in range(1, NOTES_MAX):
-        value = await personal_data(store).encode(Note(order["id"], number, longest, 1, 1), SHOP)
+        value = await personal_data(store, Service.ORDERS).encode(Note(order["id"], number, longest, 1, 1), SHOP)
         await store.put(note_key(order["id"], number), value)
     assert (await paid.did(paid.staff, path, {"text": longest}))["number"] == NOTES_MAX
     await problem(await paid.say(paid.staff, path, {"text": "one more"}), 409, "too_many_notes")
@@ -75,7 +76,7 @@ async def test_notes_end_with_the_customers_account(paid: PaidShop) -> None:
     of_another = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
     for order in (under_way, under_way, ended, of_another):
         await paid.did(paid.staff, f"{path_of(order)}/notes", {"text": TEXT})
-    await paid.shop.store.put(erased_key(paid.buyer.id), b"{}")
+    await paid.shop.store.put(erased_key(Service.USERS, paid.buyer.id), b"{}")
     await erased(paid)
     left = await paid.shop.store.range(prefix=NOTES)
     assert [record.key for record in left.records] == [note_key(of_another["id"], 1)]
@@ -89,7 +90,7 @@ async def test_a_note_that_is_overtaken_by_the_erasure_is_refused(
     order, encode = await paid.placed(), PersonalData.encode
 
     async def encode_slowly(self: PersonalData, record: Any, owner: int) -> bytes:
-        await paid.shop.store.put(erased_key(paid.buyer.id), b"{}")
+        await paid.shop.store.put(erased_key(Service.USERS, paid.buyer.id), b"{}")
         return await encode(self, record, owner)
 
     monkeypatch.setattr(PersonalData, "encode", encode_slowly)

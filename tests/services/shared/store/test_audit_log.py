@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 
 from services.orders.catalogue.records import Product
-from services.shared.store.audit_log import AUDIT, TEXT_CHARS_MAX, about, difference, outline_entry
+from services.shared.store.audit_log import TEXT_CHARS_MAX, about, difference, entries_of, outline_entry
+from services.shared.store.owners import Service
 from services.shared.web.tokens import Role
 from services.tools.audit.recorded_changes import Present, Trail
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
@@ -78,7 +79,7 @@ async def test_a_look_at_the_log_is_a_look_at_those_whom_it_names(shop: Shop) ->
     for query in looks:
         await log(shop, admin, **query)
     for person, count in ((ada, 3), (bob, 1)):
-        found = await shop.store.range(prefix=about(f"users/{person.id}"), keys_only=True)
+        found = await shop.store.range(prefix=about(Service.ORDERS, f"users/{person.id}"), keys_only=True)
         assert len(found.records) == count
 
 
@@ -132,7 +133,7 @@ async def test_an_entry_is_small_however_long_the_texts_are(shop: Shop) -> None:
     sam = await shop.staff()
     for sign in "ĂŐ":
         await put_cup(shop, sam, name=sign * 200, description=sign * 2000, category="a" * 64)
-    entries = (await shop.store.range(prefix=AUDIT)).records
+    entries = (await shop.store.range(prefix=entries_of(Service.ORDERS))).records
     assert max(len(record.value) for record in entries) < 4000
     assert outline_entry(entries[0].value).after["description"] == "Ő" * TEXT_CHARS_MAX
 

@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
 from kvstore.cli.history import forget_history
+from services.shared.store.owners import Service
 from services.shared.store.refusals import is_passing, problem_of
 from services.shared.web.app import operators_app
 from services.shared.work import jobs
@@ -153,7 +154,7 @@ async def test_jobs_wait_for_room_and_are_not_parked(
     async def interrupted() -> bool:
         return any(line["event"] == "job interrupted" for line in lines)
 
-    await store.txn(success=[jobs.put("noting", "a")])
+    await store.txn(success=[jobs.put(Service.ORDERS, "noting", "a")])
     async with working(store, noting=noting):
         await begun.wait()
         await fill(store)
@@ -162,12 +163,12 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         with structlog.testing.capture_logs() as lines:
             is_full.set()
             await until(interrupted, PATIENCE_S, "the job was interrupted")
-        [record] = (await store.range(prefix=jobs.JOBS)).records
+        [record] = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
         assert decode_job(record.value).attempt == 0
         await make_room(store)
         await all_done(store)
     assert await store.get(b"done/a") is not None
-    assert await count_of(store, jobs.PARKED) == 0
+    assert await count_of(store, jobs.parked_of(Service.ORDERS)) == 0
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from services.orders.order.records import ShipTo
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt, Idempotency
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.shared.work.jobs import Job, ParkedJob, decode_parked
@@ -59,8 +60,8 @@ class Refused:
 
 
 async def park(store: kvstore.Client) -> None:
-    parked = ParkedJob(Job("payment", "1-1", 1, 1), "provider_unknown", "no answer", 1)
-    await store.put(jobs.PARKED + b"payment/1-1", msgspec.json.encode(parked))
+    parked = ParkedJob(Job(Service.ORDERS, "payment", "1-1", 1, 1), "provider_unknown", "no answer", 1)
+    await store.put(jobs.parked_of(Service.ORDERS) + b"orders/payment/1-1", msgspec.json.encode(parked))
 
 
 async def test_a_late_copy_of_an_adjustment_of_an_unknown_product_stays_refused(shop: Shop) -> None:
@@ -81,10 +82,10 @@ async def test_copies_of_a_retry_return_a_parked_job_only_once(shop: Shop) -> No
     answers = await asyncio.gather(*(shop.orders.post(RETRY, headers=once) for _ in range(5)))
     assert [answer.status for answer in answers] == [200] * 5
     assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 4
-    assert (await shop.store.range(prefix=jobs.JOBS, count_only=True)).count == 1
+    assert (await shop.store.range(prefix=jobs.jobs_of(Service.ORDERS), count_only=True)).count == 1
     await park(shop.store)  # the job has failed again, and the late copy does not give it back once more
     assert (await shop.orders.post(RETRY, headers=once)).status == 200
-    [record] = (await shop.store.range(prefix=jobs.PARKED)).records
+    [record] = (await shop.store.range(prefix=jobs.parked_of(Service.ORDERS))).records
     assert decode_parked(record.value).job.subject == "1-1"
 
 
@@ -139,7 +140,7 @@ async def test_the_record_of_a_refused_order_is_small(shop: Shop, is_known: bool
     found = await problem(first, *((409, "product_changed") if is_known else (422, "unknown_product")))
     assert [error["pointer"] for error in found["errors"]] == ["/lines/0/sku", "/lines/1/sku", "/lines/2/sku"]
     assert await second.text() == await first.text()
-    [record] = (await shop.store.range(prefix=b"idem/")).records
+    [record] = (await shop.store.range(prefix=b"orders/idem/")).records
     assert len(record.value) < 1100
 
 
@@ -169,7 +170,7 @@ async def test_a_late_copy_of_a_refused_run_stays_refused(shop: Shop) -> None:
     staff = await shop.staff()
     run = Refused(shop, staff, RUN)
     await run.begin(404, "not_found")
-    job = Job("payment", "1-1", now_ms() + 240_000, now_ms(), attempt=9, code="provider_unknown")
+    job = Job(Service.ORDERS, "payment", "1-1", now_ms() + 240_000, now_ms(), attempt=9, code="provider_unknown")
     await shop.store.put(job.key, msgspec.json.encode(job))
     await run.comes_late()
     assert await shop.store.get(job.key) is not None
@@ -184,10 +185,10 @@ async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.C
         return Attempt(Answer(200, b"{}"), [], [])
 
     async def send(body: ShipTo) -> Answer:
-        return await (await Idempotency(store).new("1 POST /x k", body, "/x", "")).run(store, prepare)
+        return await (await Idempotency(store, Service.ORDERS).new("1 POST /x k", body, "/x", "")).run(store, prepare)
 
     await send(address)
-    [record] = (await store.range(prefix=b"idem/")).records
+    [record] = (await store.range(prefix=b"orders/idem/")).records
     digest = hashlib.blake2b(msgspec.msgpack.encode(address), digest_size=16).hexdigest()
     assert digest.encode() not in record.value
     assert (await send(address)).is_repeated
@@ -197,7 +198,7 @@ async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.C
 
 async def test_an_attempt_after_a_refusal_does_not_get_older_records_again(store: kvstore.Client) -> None:
     await store.put(b"taken", b"")
-    command = await Idempotency(store).new("1 POST /x k", None, "/x", "")
+    command = await Idempotency(store, Service.ORDERS).new("1 POST /x k", None, "/x", "")
     found_before: list[int] = []
 
     async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:

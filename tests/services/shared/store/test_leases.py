@@ -9,6 +9,7 @@ import pytest
 
 import kvstore
 from services.shared.store.leases import SharedLease, forget_lost
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
 from services.shared.work.worker import Worker
@@ -29,21 +30,21 @@ async def test_orders_and_carts_outlive_their_leases(shop: Shop) -> None:
     await shop.stock(staff, "cup", 10)
     assert (await shop.order(ada, {"cup": 1})).status == 201
     assert (await shop.orders.post("/v1/carts", headers=ada.once())).status == 201
-    await revoke(shop.store, b"idem/", b"cart/")
+    await revoke(shop.store, b"orders/idem/", b"orders/cart/")
     # Several requests at once find the lease gone, and all of them succeed.
     answers = await asyncio.gather(*(shop.order(ada, {"cup": 1}) for _ in range(4)))
     assert [answer.status for answer in answers] == [201] * 4
     assert (await shop.orders.post("/v1/carts", headers=ada.once())).status == 201
-    assert len({record.lease for record in (await shop.store.range(prefix=b"idem/")).records}) == 1
+    assert len({record.lease for record in (await shop.store.range(prefix=b"orders/idem/")).records}) == 1
     assert await shop.on_hand("cup") == 5
 
 
 async def test_accounts_outlive_their_leases(shop: Shop) -> None:
     ada = await shop.register()
-    await revoke(shop.store, b"audit/", b"session/")
+    await revoke(shop.store, b"users/audit/", b"users/session/")
     ada = await shop.sign_in(ada.email)
     assert ada.token
-    await revoke(shop.store, b"audit/")
+    await revoke(shop.store, b"users/audit/")
     changed = {"old_password": PASSWORD, "new_password": "another horse battery"}
     answer = await shop.users.post("/v1/users/me/password", json=changed, headers=ada.headers)
     assert answer.status in (200, 204), await answer.text()
@@ -96,8 +97,8 @@ async def test_a_job_takes_another_lease(store: kvstore.Client, monkeypatch: pyt
         assert await run.finish()
         done.set()
 
-    await store.txn(success=[jobs.put("kind", "a")])
-    worker = asyncio.create_task(Worker(store, {"kind": handler}).run())
+    await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
+    worker = asyncio.create_task(Worker(store, Service.ORDERS, {"kind": handler}).run())
     async with asyncio.timeout(PATIENCE_S):
         await done.wait()
     worker.cancel()

@@ -14,17 +14,17 @@ import pytest
 
 import kvstore
 from kvstore.cli.main import run
-from services.orders.app import create_app as create_orders
 from services.shared.problems import Problem
 from services.shared.store import master_keys
 from services.shared.store.master_keys import MASTER_KEY, SecretMasterKey, add_master_key
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import (
     KEPT_S,
     SHOP,
-    SHOP_KEYS,
     PersonalData,
     customer_key,
     key_reads,
+    keys_key,
     personal_data,
 )
 from services.shared.store.sealing import Personal, Unreadable, outline, personal_fields
@@ -34,8 +34,9 @@ from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Tokens
 from services.tools.audit import clear_records
 from services.tools.seed.load import load_users
+from services.users.app import create_app as create_users
 from services.users.credentials import stored_user
-from services.users.email_index import EMAILS, find_account
+from services.users.email_index import find_account
 from services.users.erased_list import ErasedList
 from services.users.passwords import Passwords
 from services.users.records import user_key
@@ -103,7 +104,7 @@ async def test_no_copy_of_the_data_names_a_customer(
 
 
 async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> None:
-    personal, note = personal_data(store), Note(1, "for Ada", ("a", "b"))
+    personal, note = personal_data(store, Service.USERS), Note(1, "for Ada", ("a", "b"))
     mine, ours = await personal.encode(note, 7), await personal.encode(note, SHOP)
     assert await personal.decode_all(Note, [mine, ours, b'{"v":1,"id":1,"text":"old"}']) == [note, note, Note(1, "old")]
     assert outline(Note, mine) == Note(1, "")
@@ -113,16 +114,16 @@ async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> 
         await personal.decode(Note, stolen)
     text = await personal.seal_text("ada@example.com", 7)
     assert await personal.open_text(text) == "ada@example.com"
-    await store.delete(customer_key(7))
+    await store.delete(customer_key(Service.USERS, 7))
     assert await personal.decode(Note, mine) == note  # this process still knows the key
-    later = PersonalData(store, lambda: time.monotonic() + KEPT_S + 1)
+    later = PersonalData(store, Service.USERS, lambda: time.monotonic() + KEPT_S + 1)
     assert await later.decode(Note, mine) == Note(1, "")
     assert await later.open_text(text) == ""
 
 
 async def start(store: kvstore.Client) -> None:
-    """Start the order service, and stop it."""
-    runner = ServiceRunner(create_orders(store))
+    """Start the user service, and stop it."""
+    runner = ServiceRunner(create_users(store))
     try:
         await runner.setup()
     finally:
@@ -134,14 +135,16 @@ async def test_a_wrong_or_missing_master_key_is_an_error_at_the_start(
 ) -> None:
     await start(store)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv(MASTER_KEY, KNOWN_KEY)
-    personal_data(store).__init__(store)  # type: ignore[misc]  # as in a new process
+    monkeypatch.setenv(MASTER_KEY[Service.USERS], KNOWN_KEY)
+    personal_data(store, Service.USERS).__init__(store, Service.USERS)  # type: ignore[misc]  # as in a new process
     for cause in ("needs the master key", "is missing"):
-        with pytest.raises(kvstore.StartupError, match=f"{cause}.*to {tmp_path}/data/secrets/{MASTER_KEY}"):
+        with pytest.raises(
+            kvstore.StartupError, match=f"{cause}.*to {tmp_path}/data/secrets/{MASTER_KEY[Service.USERS]}"
+        ):
             await start(store)
-        monkeypatch.delenv(MASTER_KEY, raising=False)
+        monkeypatch.delenv(MASTER_KEY[Service.USERS], raising=False)
     assert not (tmp_path / "data").exists()
-    monkeypatch.setenv(MASTER_KEY, "short")
+    monkeypatch.setenv(MASTER_KEY[Service.USERS], "short")
     with pytest.raises(kvstore.StartupError, match="at least 32"):
         await start(store)
 
@@ -150,21 +153,21 @@ async def test_a_new_master_key_needs_no_new_records(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv(MASTER_KEY)
-    note = await personal_data(store).encode(Note(1, "for Ada"), 7)
-    path = tmp_path / "data" / "secrets" / MASTER_KEY
-    old, elsewhere = path.read_text(), PersonalData(store)
+    monkeypatch.delenv(MASTER_KEY[Service.USERS])
+    note = await personal_data(store, Service.USERS).encode(Note(1, "for Ada"), 7)
+    path = tmp_path / "data" / "secrets" / MASTER_KEY[Service.USERS]
+    old, elsewhere = path.read_text(), PersonalData(store, Service.USERS)
     await elsewhere.poll()
-    assert add_master_key() is not None
-    await personal_data(store).wrap_again()
+    assert add_master_key(Service.USERS) is not None
+    await personal_data(store, Service.USERS).wrap_again()
     new, *others = path.read_text().splitlines()
     assert [old.strip()] == others
     assert path.stat().st_mode & 0o777 == 0o600
     path.write_text(new)
-    assert await PersonalData(store).decode(Note, note) == Note(1, "for Ada")
+    assert await PersonalData(store, Service.USERS).decode(Note, note) == Note(1, "for Ada")
     path.write_text(old)
     with pytest.raises(kvstore.StartupError):
-        await PersonalData(store).decode(Note, note)
+        await PersonalData(store, Service.USERS).decode(Note, note)
     # A service on another machine goes on, though nobody has copied the new key there yet.
     await elsewhere.poll()
     assert await elsewhere.decode(Note, note) == Note(1, "for Ada")
@@ -174,10 +177,10 @@ async def test_after_a_restore_the_old_master_key_can_be_deleted(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv(MASTER_KEY)
-    note = await personal_data(store).encode(Note(1, "for Ada"), 7)
+    monkeypatch.delenv(MASTER_KEY[Service.USERS])
+    note = await personal_data(store, Service.USERS).encode(Note(1, "for Ada"), 7)
     await store.backup("backup")
-    path = add_master_key()
+    path = add_master_key(Service.USERS)
     assert path is not None
     both = path.read_text()
     new, old = both.split()
@@ -186,54 +189,54 @@ async def test_after_a_restore_the_old_master_key_can_be_deleted(
         assert await asyncio.to_thread(run, ["restore", "backup", "--data-dir", directory]) == 0
         async with kvstore.open_embedded(directory) as restored:
             path.write_text(old)
-            running = PersonalData(restored)
+            running = PersonalData(restored, Service.USERS)
             await running.poll()
             path.write_text(known)
             await running.unlock()
             path.write_text(needed)
-            assert await PersonalData(restored).decode(Note, note) == Note(1, "for Ada")
+            assert await PersonalData(restored, Service.USERS).decode(Note, note) == Note(1, "for Ada")
 
 
 async def test_a_new_master_key_is_not_made_while_customers_are_locked(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await personal_data(store).poll()
+    await personal_data(store, Service.USERS).poll()
     monkeypatch.setattr(kvstore.RangeResult, "is_from_backup", lambda self, record: True)
     with pytest.raises(Problem, match="restored from a backup"):
-        await personal_data(store).check_unlocked()
+        await personal_data(store, Service.USERS).check_unlocked()
 
 
 def test_a_master_key_of_blanks_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in (MASTER_KEY, master_keys.KEY_SERVICE):
+    for name in (MASTER_KEY[Service.USERS], master_keys.KEY_SERVICE[Service.USERS]):
         monkeypatch.setenv(name, " ")
     with pytest.raises(kvstore.StartupError, match="is missing"):
-        master_keys.open_master_key(may_make=False)
+        master_keys.open_master_key(Service.USERS, may_make=False)
     assert not (tmp_path / "data").exists()
 
 
 async def test_a_key_that_is_forgotten_while_others_are_read_still_decrypts(store: kvstore.Client) -> None:
     notes = [Note(1, "for Ada"), Note(2, "for Bob")]
-    values = [await personal_data(store).encode(note, note.id) for note in notes]
+    values = [await personal_data(store, Service.USERS).encode(note, note.id) for note in notes]
     seconds = itertools.count(
         0.0, 0.7
     )  # each look at the clock takes so long that a key may end between any two of them
-    personal = PersonalData(store, lambda: next(seconds))
+    personal = PersonalData(store, Service.USERS, lambda: next(seconds))
     for _ in range(500):
         assert await personal.decode_all(Note, values) == notes
         await personal.decode(Note, values[0])  # so that the two keys are not forgotten at the same moment
 
 
 async def test_a_key_service_can_keep_the_master_key(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(master_keys, "of_tests", lambda: SecretMasterKey(KNOWN_KEY), raising=False)
-    monkeypatch.setenv(master_keys.KEY_SERVICE, "services.shared.store.master_keys:of_tests")
-    note = await personal_data(store).encode(Note(1, "for Ada"), 7)
-    monkeypatch.delenv(master_keys.KEY_SERVICE)
-    monkeypatch.setenv(MASTER_KEY, KNOWN_KEY)
-    assert await PersonalData(store).decode(Note, note) == Note(1, "for Ada")
-    monkeypatch.setenv(master_keys.KEY_SERVICE, "services:nothing")
+    monkeypatch.setattr(master_keys, "of_tests", lambda: SecretMasterKey(Service.USERS, KNOWN_KEY), raising=False)
+    monkeypatch.setenv(master_keys.KEY_SERVICE[Service.USERS], "services.shared.store.master_keys:of_tests")
+    note = await personal_data(store, Service.USERS).encode(Note(1, "for Ada"), 7)
+    monkeypatch.delenv(master_keys.KEY_SERVICE[Service.USERS])
+    monkeypatch.setenv(MASTER_KEY[Service.USERS], KNOWN_KEY)
+    assert await PersonalData(store, Service.USERS).decode(Note, note) == Note(1, "for Ada")
+    monkeypatch.setenv(master_keys.KEY_SERVICE[Service.USERS], "services:nothing")
     with pytest.raises(kvstore.StartupError, match="cannot load 'services:nothing'"):
-        await PersonalData(store).decode(Note, note)
+        await PersonalData(store, Service.USERS).decode(Note, note)
 
 
 def registration(email: str) -> dict[str, Any]:
@@ -264,23 +267,23 @@ async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
         await problem(locked, 503, "store_unavailable")
         listed.rename(tmp_path / "list")
         await compare(restored)  # without the list, nobody may use an account
-        assert personal_data(restored).are_locked
+        assert personal_data(restored, Service.USERS).are_locked
         with pytest.raises(Problem, match="restored from a backup"):
-            await personal_data(restored).wrap_again()
-        await personal_data(restored).poll()
-        assert personal_data(restored).are_locked
+            await personal_data(restored, Service.USERS).wrap_again()
+        await personal_data(restored, Service.USERS).poll()
+        assert personal_data(restored, Service.USERS).are_locked
         (tmp_path / "list").rename(listed)
         await compare(restored)
         assert await find_account(restored, ada.email) is None
         assert await stored_user(restored, await restored.get(user_key(ada.id))) is None
-        assert await restored.get(customer_key(ada.id)) is None
+        assert await restored.get(customer_key(Service.USERS, ada.id)) is None
         assert (await shop.sign_in(bob.email)).id == bob.id
 
 
 async def test_a_running_process_notices_at_once_that_customers_are_locked(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
-    personal = PersonalData(store, lambda: 0.0)  # it has just looked at the shop's keys
+    personal = PersonalData(store, Service.USERS, lambda: 0.0)  # it has just looked at the shop's keys
     notes = [await personal.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
     file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
     await store.backup(file)
@@ -291,10 +294,10 @@ async def test_a_running_process_notices_at_once_that_customers_are_locked(
         for note in reversed(notes):
             with pytest.raises(Problem, match="restored from a backup"):
                 await personal.decode(Note, note)
-        await personal.learn(7, (await restored.txn(success=key_reads(7))).ranges)
+        await personal.learn(7, (await restored.txn(success=key_reads(Service.USERS, 7))).ranges)
         with pytest.raises(Problem, match="restored from a backup"):
             await personal.decode(Note, notes[0])
-        await PersonalData(restored).unlock()
+        await PersonalData(restored, Service.USERS).unlock()
         assert await personal.decode(Note, notes[0]) == Note(7, "a note")
 
 
@@ -329,8 +332,9 @@ def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
     assert personal == set(clear_records.RECORDS.values())
 
 
-async def test_a_store_with_accounts_but_without_their_keys_is_refused(store: kvstore.Client) -> None:
-    await store.put(EMAILS + b"ada@example.com", b"1")
-    with pytest.raises(kvstore.StartupError, match="has accounts, but not the record shop-keys"):
-        await PersonalData(store).poll()
-    assert await store.get(SHOP_KEYS) is None
+async def test_a_store_that_has_lost_its_keys_is_refused(store: kvstore.Client) -> None:
+    await PersonalData(store, Service.USERS).poll()
+    await store.delete(keys_key(Service.USERS))
+    with pytest.raises(kvstore.StartupError, match="has lost the record users/keys"):
+        await PersonalData(store, Service.USERS).poll()
+    assert await store.get(keys_key(Service.USERS)) is None

@@ -8,7 +8,8 @@ import pytest
 import kvstore
 from services.orders.app import Settings
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AUDIT
+from services.shared.store.audit_log import entries_of
+from services.shared.store.owners import Service
 from services.shared.web.limits import Allowance
 from services.users.credentials import read_user, write_user
 from tests.services.helpers.shop import PASSWORD, Shop, problem
@@ -59,7 +60,7 @@ async def test_refused_orders_do_not_fill_the_store(store: kvstore.Client) -> No
         refused = await shop.order(ada, {"nothing": 1})
         await problem(refused, 429, "rate_limited")
         assert int(refused.headers["Retry-After"]) > 3600
-        assert (await store.range(prefix=b"idem/", count_only=True)).count == 5
+        assert (await store.range(prefix=b"orders/idem/", count_only=True)).count == 5
         assert (await shop.orders.get("/v1/orders", headers=ada.headers)).status == 200
         await problem(await shop.orders.delete("/v1/carts/7", headers=ada.headers), 404, "not_found")
         await shop.stock(staff, "cup", 20)  # staff have no limit
@@ -79,7 +80,7 @@ async def test_a_refused_sign_in_with_the_right_password_is_no_wrong_password(st
         await problem(await shop.users.post("/v1/sessions", json=body, headers=from_office), 429, "rate_limited")
         counted = {
             record.key.split(b"/")[1]: msgspec.json.decode(record.value)["level"]
-            async for record in store.scan(prefix=b"throttle/sign-in")
+            async for record in store.scan(prefix=b"users/throttle/sign-in")
         }
         assert counted == {b"sign-in-address": 0, b"sign-in-account": 0, b"sign-in-account-address": 1}
 
@@ -108,4 +109,6 @@ async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, metho
         answers = [await shop.users.request(name, path, json=body, headers=ada.headers) for _ in range(4)]
         assert [answer.ok for answer in answers] == [True, True, False, False]
         await problem(answers[-1], 429, "rate_limited")
-        assert (await store.range(prefix=AUDIT, count_only=True)).count == 4  # with the registration
+        assert (
+            await store.range(prefix=entries_of(Service.USERS), count_only=True)
+        ).count == 4  # with the registration

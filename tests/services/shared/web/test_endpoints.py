@@ -17,6 +17,7 @@ from services.orders import app as orders_app
 from services.shared.problems import Problem
 from services.shared.store.idempotency import KEPT_S, Answer, Attempt, Idempotency
 from services.shared.store.ids import ID_MAX, Id
+from services.shared.store.owners import Service
 from services.shared.web.answers import json_response
 from services.shared.web.app import new_app
 from services.shared.web.bodies import RequestBody
@@ -102,7 +103,7 @@ class Setup:
     def __init__(self, store: kvstore.Client, limit: Limit | None = None) -> None:
         self.store = store
         self.tokens = Tokens(SigningKeys(store))
-        self.api = Api("Things", "For tests.", self.tokens, Idempotency(store), limit)
+        self.api = Api("Things", "For tests.", self.tokens, Idempotency(store, Service.ORDERS), limit)
         self.api.add(Things(store), tag="Things")
         self.client: TestClient[Any, Any] = TestClient(TestServer(new_app(store, self.api)))
 
@@ -178,7 +179,7 @@ async def test_required_keys_and_preconditions_are_checked(store: kvstore.Client
         headers = await setup.headers(Role.CUSTOMER)
         await problem(await client.post("/things/7", json=thing, headers=headers), 400, "idempotency_key_required")
         once = await setup.headers(Role.CUSTOMER, Idempotency_Key="k")
-        assert await said(await client.post("/things/7", json=thing, headers=once)) == "idem/7 POST /things/7 k"
+        assert await said(await client.post("/things/7", json=thing, headers=once)) == "orders/idem/7 POST /things/7 k"
         staff = await setup.headers(Role.STAFF)
         await problem(await client.put("/things/7", json=thing, headers=staff), 428, "precondition_required")
         matched = await setup.headers(Role.STAFF, If_Match='"7"')
@@ -187,7 +188,7 @@ async def test_required_keys_and_preconditions_are_checked(store: kvstore.Client
 
 async def test_idempotency_records_share_leases_and_end(store: kvstore.Client) -> None:
     now_s = 0.0
-    commands = Idempotency(store, lambda: now_s)
+    commands = Idempotency(store, Service.ORDERS, lambda: now_s)
 
     async def prepare(_: object) -> Attempt:
         return Attempt(Answer(201, b"{}"), [], [])
@@ -211,7 +212,7 @@ async def test_idempotency_records_share_leases_and_end(store: kvstore.Client) -
     # The last record under a lease may come an hour after the grant. It must live for a day, even if clocks differ.
     assert status.ttl_ms >= (KEPT_S + 3600) * 1000
     await store.revoke_lease(first[0])
-    assert await store.get(b"idem/7 POST /things k1") is None
+    assert await store.get(b"orders/idem/7 POST /things k1") is None
 
 
 async def test_an_undeclared_problem_is_logged(store: kvstore.Client, capsys: pytest.CaptureFixture[str]) -> None:
@@ -421,7 +422,7 @@ class Linked:
 
 
 async def test_answers_link_to_related_operations(store: kvstore.Client) -> None:
-    api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store))
+    api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Linked(), tag="Parts")
     document = msgspec.json.decode(msgspec.json.encode(document_of(api)))
     paths = document["paths"]
@@ -447,7 +448,7 @@ async def test_answers_link_to_related_operations(store: kvstore.Client) -> None
 
 
 async def test_a_fixed_path_does_not_match_a_path_parameter(store: kvstore.Client) -> None:
-    api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store))
+    api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Linked(), tag="Parts")
     client: TestClient[Any, Any] = TestClient(TestServer(new_app(store, api)))
     async with client:

@@ -125,9 +125,9 @@ async def test_parts_of_an_order_have_the_etags_of_their_own_records(paid: PaidS
     eve = await shop.customer()
     tags: dict[str, str] = {}
     for tail, key in (
-        ("payments/1", f"payment/{id_}/000001"), ("refunds/1", f"refund/{id_}/000001"),
-        ("shipments/1", f"shipment/{id_}/000001"), ("returns/1", f"return/{id_}/000001"),
-        ("ship-to", f"order-address/{id_}"),
+        ("payments/1", f"orders/payment/{id_}/000001"), ("refunds/1", f"orders/refund/{id_}/000001"),
+        ("shipments/1", f"orders/shipment/{id_}/000001"), ("returns/1", f"orders/return/{id_}/000001"),
+        ("ship-to", f"orders/order-address/{id_}"),
     ):  # fmt: skip
         status, tag, body = await read(shop, f"{path}/{tail}", buyer)
         assert (status, tag) == (200, f'"{await revision_of(shop, key)}"')
@@ -163,11 +163,11 @@ async def test_parts_of_an_order_have_the_etags_of_their_own_records(paid: PaidS
 async def test_the_etag_of_order_details_changes_with_the_order_and_its_address(paid: PaidShop) -> None:
     shop, staff = paid.shop, paid.staff
     order = await paid.placed(ship_to=None)
-    path, key = f"/v1/orders/{order['id']}", f"order-address/{order['id']}"
+    path, key = f"/v1/orders/{order['id']}", f"orders/order-address/{order['id']}"
 
     async def tag_is_right() -> str:
         status, tag, _ = await read(shop, f"{path}/details", staff)
-        whole, address = await revision_of(shop, f"order/{order['id']}"), await revision_of(shop, key)
+        whole, address = await revision_of(shop, f"orders/order/{order['id']}"), await revision_of(shop, key)
         assert (status, tag) == (200, f'"{whole}-{address}"')
         assert await unchanged(shop, f"{path}/details", staff, tag)
         return tag
@@ -191,7 +191,7 @@ async def test_stock_has_a_separate_etag_for_each_view(shop: Shop) -> None:
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 5)
     (_, seen, _), (_, known, _) = await read(shop, path), await read(shop, path, staff)
-    on_hand = await revision_of(shop, "stock/cup/on_hand")
+    on_hand = await revision_of(shop, "orders/stock/cup/on_hand")
     assert (seen, known) == (f'"{on_hand}"', f'"{on_hand}-0-0"')
     assert (await shop.order(ada, {"pot": 1})).status == 201
     for who, tag in ((None, seen), (ada, seen), (staff, known)):

@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
 from services.shared.store.idempotency import Idempotency
+from services.shared.store.owners import Service
 from services.shared.web import app as web_app
 from services.shared.web import logs, tracing
 from services.shared.web.app import new_app
@@ -69,7 +70,7 @@ class Things:
     @get("/later", {204: None})
     async def later(self, call: Call) -> web.Response:
         """Leave a job"""
-        await self._store.txn(success=[jobs.put("later", "1")])
+        await self._store.txn(success=[jobs.put(Service.ORDERS, "later", "1")])
         return web.Response(status=204)
 
     @get("/broken", {204: None})
@@ -81,7 +82,7 @@ class Things:
 async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client) -> None:
     stream = io.BytesIO()
     access_log = AccessLog("things", stream)
-    api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store))
+    api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api, access_log)))
     async with client:
@@ -103,14 +104,14 @@ async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Clien
         seen.append(("later", tracing.traceparent()))
         if run.job.attempt == 0:
             raise Again("not_yet", after_s=0.0)
-        assert await run.finish(success=[jobs.put("last", "1")])
+        assert await run.finish(success=[jobs.put(Service.ORDERS, "last", "1")])
 
     async def last(run: JobRun) -> None:
         seen.append(("last", tracing.traceparent()))
         assert await run.finish()
         done.set()
 
-    working = asyncio.create_task(Worker(store, {"later": later, "last": last}).run())
+    working = asyncio.create_task(Worker(store, Service.ORDERS, {"later": later, "last": last}).run())
     try:
         async with asyncio.timeout(PATIENCE_S):
             await done.wait()
@@ -128,7 +129,7 @@ async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeyp
         raise structlog.DropEvent
 
     monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.with_trace, keep]))
-    api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store))
+    api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api)))
     async with client:

@@ -17,6 +17,7 @@ import kvstore
 from services.orders.app import create_app
 from services.shared.problems import PROBLEMS, Problem
 from services.shared.store.idempotency import Idempotency
+from services.shared.store.owners import Service
 from services.shared.web import app as web_app
 from services.shared.web import in_flight
 from services.shared.web.app import new_app, operators_app
@@ -135,7 +136,7 @@ async def test_the_number_of_requests_in_flight_is_bounded(
         await release.wait()
         return web.Response()
 
-    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store)))
+    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
     app.add_routes([web.get("/wait", wait)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
@@ -155,7 +156,7 @@ async def test_an_unexpected_error_reveals_nothing_to_the_client(store: kvstore.
     async def fail(request: web.Request) -> web.Response:
         raise RuntimeError("a secret")
 
-    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store)))
+    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
     app.add_routes([web.get("/fail", fail)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
@@ -168,7 +169,7 @@ async def test_an_unknown_outcome_without_a_key_is_not_called_retryable(store: k
     async def fail(request: web.Request) -> web.Response:
         raise kvstore.OutcomeUnknown("lost")
 
-    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store)))
+    app = new_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
     app.add_routes([web.post("/do", fail), web.put("/do", fail)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:

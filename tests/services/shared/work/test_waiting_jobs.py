@@ -12,6 +12,7 @@ import pytest
 import kvstore
 from services.shared.store.idempotency import Answer, Idempotency
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.jobs import Job, decode_job
 from services.shared.work.waiting import run_now
@@ -28,7 +29,14 @@ IN_FOUR_MINUTES_MS = 240_000
 
 def failed(subject: str, in_ms: int = IN_FOUR_MINUTES_MS, **more: Any) -> Job:
     now = now_ms()
-    return Job("payment", subject, now + in_ms, now - 1000, **{"attempt": 9, "code": "provider_unknown", **more})
+    return Job(
+        Service.ORDERS,
+        "payment",
+        subject,
+        now + in_ms,
+        now - 1000,
+        **{"attempt": 9, "code": "provider_unknown", **more},
+    )
 
 
 async def put(store: kvstore.Client, *several: Job) -> None:
@@ -36,7 +44,7 @@ async def put(store: kvstore.Client, *several: Job) -> None:
 
 
 async def all_jobs(store: kvstore.Client) -> list[Job]:
-    return [decode_job(record.value) for record in (await store.range(prefix=jobs.JOBS)).records]
+    return [decode_job(record.value) for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records]
 
 
 async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
@@ -55,17 +63,19 @@ async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
 
 async def run(store: kvstore.Client, subject: str) -> Job:
     """Let staff run a payment's job now. Return the job from the answer."""
-    command = await Idempotency(store).new(f"1 POST /run {subject}", None, "/run", "")
-    answer = await run_now(store, command, "payment", subject, lambda job: Answer(200, msgspec.json.encode(job)))
+    command = await Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
+    answer = await run_now(
+        store, Service.ORDERS, command, "payment", subject, lambda job: Answer(200, msgspec.json.encode(job))
+    )
     return decode_job(answer.body)
 
 
 async def test_staff_see_failed_jobs_and_their_next_attempt(shop: Shop) -> None:
     staff = await shop.staff()
-    expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
+    expiry = Job(Service.ORDERS, "expire", "7", now_ms() + 60_000, now_ms())
     later, soon = failed("12-1"), failed("13-1", 1000, attempt=2, arguments={"n": 1})
     await put(shop.store, later, expiry, soon)
-    await shop.store.put(jobs.job_key("payment", "bad", now_ms() + 2000), b"nonsense")
+    await shop.store.put(jobs.job_key(Service.ORDERS, "payment", "bad", now_ms() + 2000), b"nonsense")
     page = await (await shop.orders.get(LIST, headers=staff.headers)).json()
     assert [(one["kind"], one["subject"], one["attempts"], one["code"]) for one in page["data"]] == [
         ("payment", "13-1", 2, "provider_unknown"),
@@ -82,7 +92,7 @@ async def test_pages_of_waiting_jobs_are_complete(shop: Shop, monkeypatch: pytes
     monkeypatch.setattr("services.shared.work.waiting._SCANNED_MAX", 3)
     staff = await shop.staff()
     now = now_ms()
-    expiries = [Job("expire", str(n), now + 10_000 + n, now) for n in range(7)]
+    expiries = [Job(Service.ORDERS, "expire", str(n), now + 10_000 + n, now) for n in range(7)]
     await put(shop.store, *expiries, *(failed(f"{n}-1", 20_000 + n) for n in range(4)), failed("9-1", 1))
     for limit in (1, 2, 3, 100):
         found = await pages(shop, staff, limit)
@@ -126,10 +136,10 @@ async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
 async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     """An order's expiry has its own time, and a parked job must be given back instead. Other subjects do not exist."""
     staff = await shop.staff()
-    expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
+    expiry = Job(Service.ORDERS, "expire", "7", now_ms() + 60_000, now_ms())
     parked = jobs.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
     await put(shop.store, expiry)
-    await shop.store.put(jobs.PARKED + b"payment/8-1", msgspec.json.encode(parked))
+    await shop.store.put(jobs.parked_of(Service.ORDERS) + b"orders/payment/8-1", msgspec.json.encode(parked))
     once = staff.once()
     await problem(await shop.orders.post(RUN.format("expire", "7"), headers=once), 404, "not_found")
     for subject in ("8-1", "9-1"):

@@ -13,6 +13,7 @@ import structlog
 
 import kvstore
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.jobs import Again, ClaimLost, JobRun, Park, decode_job, decode_parked
 from services.shared.work.worker import Handler, Worker
@@ -24,7 +25,7 @@ DONE = b"done/"
 
 @asynccontextmanager
 async def working(store: kvstore.Client, count: int = 1, **handlers: Handler) -> AsyncIterator[None]:
-    tasks = [asyncio.create_task(Worker(store, handlers).run()) for _ in range(count)]
+    tasks = [asyncio.create_task(Worker(store, Service.ORDERS, handlers).run()) for _ in range(count)]
     try:
         yield
     finally:
@@ -45,7 +46,7 @@ async def counted(run: JobRun) -> None:
 
 async def all_done(store: kvstore.Client) -> None:
     async def none_left() -> bool:
-        return await count_of(store, jobs.JOBS) == 0
+        return await count_of(store, jobs.jobs_of(Service.ORDERS)) == 0
 
     await until(none_left, PATIENCE_S, "no job is left")
 
@@ -58,11 +59,11 @@ async def test_a_completed_job_leaves_nothing_behind(store: kvstore.Client) -> N
         await counted(run)
 
     async with working(store, kind=handler):
-        await store.txn(success=[jobs.put("kind", "order/1", amount=7)])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "order/1", amount=7)])
         await all_done(store)
     assert seen == [("order/1", {"amount": 7})]
     assert await store.get(DONE + b"order/1") is not None
-    assert await count_of(store, jobs.CLAIMS) == 0
+    assert await count_of(store, jobs.claims_of(Service.ORDERS)) == 0
 
 
 async def test_a_job_waits_for_its_time_and_can_be_cancelled(store: kvstore.Client) -> None:
@@ -74,8 +75,13 @@ async def test_a_job_waits_for_its_time_and_can_be_cancelled(store: kvstore.Clie
 
     due_ms = now_ms() + 300
     async with working(store, kind=handler):
-        await store.txn(success=[jobs.put("kind", "a", due_ms=due_ms), jobs.put("kind", "never", due_ms=due_ms + 100)])
-        await store.txn(success=[jobs.cancel("kind", "never", due_ms + 100)])
+        await store.txn(
+            success=[
+                jobs.put(Service.ORDERS, "kind", "a", due_ms=due_ms),
+                jobs.put(Service.ORDERS, "kind", "never", due_ms=due_ms + 100),
+            ]
+        )
+        await store.txn(success=[jobs.cancel(Service.ORDERS, "kind", "never", due_ms + 100)])
         await all_done(store)
     assert len(done_at) == 1
     assert done_at[0] >= due_ms
@@ -85,14 +91,14 @@ async def test_a_job_that_is_cancelled_while_it_is_done_leaves_no_claim(store: k
     """In the past, the claim stayed as long as the worker, and no other worker could do a later job of this name."""
 
     async def handler(run: JobRun) -> None:
-        await store.txn(success=[jobs.cancel("kind", "a", run.job.due_ms)])
+        await store.txn(success=[jobs.cancel(Service.ORDERS, "kind", "a", run.job.due_ms)])
         await run.finish()
 
     async def no_claims() -> bool:
-        return await count_of(store, jobs.CLAIMS) == 0
+        return await count_of(store, jobs.claims_of(Service.ORDERS)) == 0
 
     async with working(store, kind=handler):
-        await store.txn(success=[jobs.put("kind", "a")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await all_done(store)
         await until(no_claims, PATIENCE_S, "no job is claimed")
 
@@ -106,7 +112,9 @@ async def test_any_number_of_workers_do_each_job_once(store: kvstore.Client) -> 
         await counted(run)
 
     for first in range(0, 200, 50):
-        await store.txn(success=[jobs.put("kind", f"{number:03d}") for number in range(first, first + 50)])
+        await store.txn(
+            success=[jobs.put(Service.ORDERS, "kind", f"{number:03d}") for number in range(first, first + 50)]
+        )
     async with working(store, 3, kind=handler):
         await all_done(store)
     found = await store.range(prefix=DONE)
@@ -126,7 +134,7 @@ async def test_two_jobs_with_one_subject_do_not_run_at_the_same_time(store: kvst
         ended.append(run.job.subject)
 
     now = now_ms()
-    await store.txn(success=[jobs.put("kind", "a", due_ms=now - earlier) for earlier in range(5)])
+    await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a", due_ms=now - earlier) for earlier in range(5)])
     async with working(store, kind=handler):
         await all_done(store)
     assert at_once == [1] * 5
@@ -150,7 +158,7 @@ async def test_a_failed_job_is_tried_again_later(store: kvstore.Client, monkeypa
         await counted(run)
 
     async with working(store, kind=handler):
-        await store.txn(success=[jobs.put("kind", "a")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await all_done(store)
     assert seen == [(0, ""), (1, "provider_timeout"), (2, "provider_busy"), (3, "internal"), (4, "internal")]
 
@@ -171,17 +179,25 @@ async def test_a_job_is_parked_after_too_many_attempts_or_if_it_cannot_succeed(
         raise Park("charge_unknown", "the provider knows no such charge")
 
     async with working(store, stubborn=stubborn, hopeless=hopeless):
-        await store.txn(success=[jobs.put("stubborn", "a"), jobs.put("hopeless", "b"), jobs.put("unheard-of", "c")])
+        await store.txn(
+            success=[
+                jobs.put(Service.ORDERS, "stubborn", "a"),
+                jobs.put(Service.ORDERS, "hopeless", "b"),
+                jobs.put(Service.ORDERS, "unheard-of", "c"),
+            ]
+        )
         await all_done(store)
-        parked = [decode_parked(record.value) for record in (await store.range(prefix=jobs.PARKED)).records]
+        parked = [
+            decode_parked(record.value) for record in (await store.range(prefix=jobs.parked_of(Service.ORDERS))).records
+        ]
         assert [(one.job.kind, one.code, one.job.attempt) for one in parked] == [
             ("hopeless", "charge_unknown", 0),
             ("stubborn", "provider_timeout", 2),
             ("unheard-of", "unknown_kind", 0),
         ]
         may_succeed = True
-        assert await jobs.unpark(store, "stubborn", "a")
-        assert not await jobs.unpark(store, "stubborn", "a")
+        assert await jobs.unpark(store, Service.ORDERS, "stubborn", "a")
+        assert not await jobs.unpark(store, Service.ORDERS, "stubborn", "a")
         await all_done(store)
     assert await store.get(DONE + b"a") is not None
 
@@ -197,13 +213,13 @@ async def test_a_refusal_of_the_store_counts_as_a_failed_attempt(
         await run.finish(success=[kvstore.Add(DONE, -1, min=0)])
 
     async with working(store, kind=below_zero):
-        await store.txn(success=[jobs.put("kind", "a")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await all_done(store)
-    [record] = (await store.range(prefix=jobs.PARKED)).records
+    [record] = (await store.range(prefix=jobs.parked_of(Service.ORDERS))).records
     parked = decode_parked(record.value)
     assert (parked.code, parked.job.attempt) == ("store_refused", 2)
     assert "out_of_range" in parked.detail
-    assert await count_of(store, jobs.CLAIMS) == 0
+    assert await count_of(store, jobs.claims_of(Service.ORDERS)) == 0
 
 
 def parking_that(how: str, marks: list[int]) -> jobs.AlsoParked:
@@ -234,27 +250,32 @@ async def test_a_job_that_cannot_be_parked_counts_as_a_failed_attempt(
         attempts.append((run.job.attempt, run.job.code))
         raise Park("void_refused", "the provider says no")
 
-    worker = asyncio.create_task(Worker(store, {"kind": hopeless}, also_parked=parking_that(how, marks)).run())
+    worker = asyncio.create_task(
+        Worker(store, Service.ORDERS, {"kind": hopeless}, also_parked=parking_that(how, marks)).run()
+    )
     with structlog.testing.capture_logs() as lines:
-        await store.txn(success=[jobs.put("kind", "a")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await all_done(store)
     worker.cancel()
     assert attempts == [(0, ""), *((number, "void_refused") for number in range(1, last + 1))]
     assert Counter(marks) == dict.fromkeys(range(last + 1), tries)
-    [record] = (await store.range(prefix=jobs.PARKED)).records
+    [record] = (await store.range(prefix=jobs.parked_of(Service.ORDERS))).records
     parked = decode_parked(record.value)
     assert (parked.code, parked.detail, parked.job.attempt) == ("void_refused", "the provider says no", last)
     told = [(line["event"], line["attempt"]) for line in lines if line["event"] in ("cannot park now", "parked alone")]
     assert told == [*(("cannot park now", number) for number in range(last)), ("parked alone", last)]
-    assert await count_of(store, jobs.CLAIMS) == 0
+    assert await count_of(store, jobs.claims_of(Service.ORDERS)) == 0
 
 
 @pytest.mark.parametrize("how", ["refused", "contended"])
 async def test_a_job_that_cannot_be_parked_waits_as_long_as_after_other_failures(
     store: kvstore.Client, how: str
 ) -> None:
-    await store.put(jobs.job_key("kind", "a", 1), msgspec.json.encode(jobs.Job("kind", "a", 1, 1, attempt=20)))
-    [record] = (await store.range(prefix=jobs.JOBS)).records
+    await store.put(
+        jobs.job_key(Service.ORDERS, "kind", "a", 1),
+        msgspec.json.encode(jobs.Job(Service.ORDERS, "kind", "a", 1, 1, attempt=20)),
+    )
+    [record] = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
     run = await JobRun.claim(
         store, decode_job(record.value), record.mod_revision, (await store.grant_lease(60.0)).lease
     )
@@ -262,7 +283,7 @@ async def test_a_job_that_cannot_be_parked_waits_as_long_as_after_other_failures
     run.also_parked, run.chance = parking_that(how, []), lambda: 0.0
     before = now_ms()
     assert await run.park("void_refused", "no") is jobs.Ending.RETRIED
-    [record] = (await store.range(prefix=jobs.JOBS)).records
+    [record] = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
     later = decode_job(record.value)
     assert before + 300_000 <= later.due_ms <= now_ms() + 300_000
     assert (later.attempt, later.code) == (21, "void_refused")
@@ -271,20 +292,22 @@ async def test_a_job_that_cannot_be_parked_waits_as_long_as_after_other_failures
 async def test_an_unreadable_job_that_cannot_be_parked_does_not_stop_the_worker(store: kvstore.Client) -> None:
     """In the past, its worker gave its lease back and began again every second, and did nothing else."""
     too_large = b"[" * (900 * 1024)  # the parked form of this job is larger than a value may be
-    await store.put(jobs.job_key("kind", "bad", 1), too_large)
-    await store.put(jobs.job_key("kind", "small", 1), b"nonsense")
-    worker = asyncio.create_task(Worker(store, {"kind": counted}, also_parked=parking_that("refused", [])).run())
+    await store.put(jobs.job_key(Service.ORDERS, "kind", "bad", 1), too_large)
+    await store.put(jobs.job_key(Service.ORDERS, "kind", "small", 1), b"nonsense")
+    worker = asyncio.create_task(
+        Worker(store, Service.ORDERS, {"kind": counted}, also_parked=parking_that("refused", [])).run()
+    )
     with structlog.testing.capture_logs() as lines:
-        await store.txn(success=[jobs.put("kind", "good")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "good")])
 
         async def done() -> bool:
-            return await count_of(store, DONE) == 1 and await count_of(store, jobs.PARKED) == 1
+            return await count_of(store, DONE) == 1 and await count_of(store, jobs.parked_of(Service.ORDERS)) == 1
 
         await until(done, PATIENCE_S, "a job is done and one is parked")
     assert not worker.done()
     worker.cancel()
     assert not [line for line in lines if line["event"] == "worker waits for the store"]
-    [left] = (await store.range(prefix=jobs.JOBS)).records
+    [left] = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
     assert left.value == too_large
 
 
@@ -308,16 +331,18 @@ async def test_jobs_that_failed_together_are_repeated_at_different_times(store: 
         failed += 1
         raise Again("provider_unknown")
 
-    first = [msgspec.structs.replace(jobs.Job("kind", str(n), 1, 1), attempt=20) for n in range(20)]
+    first = [msgspec.structs.replace(jobs.Job(Service.ORDERS, "kind", str(n), 1, 1), attempt=20) for n in range(20)]
     await store.txn(success=[kvstore.Put(job.key, msgspec.json.encode(job)) for job in first])
 
     async def all_failed() -> bool:
-        return failed == 20 and await count_of(store, jobs.CLAIMS) == 0
+        return failed == 20 and await count_of(store, jobs.claims_of(Service.ORDERS)) == 0
 
     before = now_ms()
     async with working(store, kind=fails):
         await until(all_failed, PATIENCE_S, "all jobs have failed once")
-    due = [decode_job(record.value).due_ms for record in (await store.range(prefix=jobs.JOBS)).records]
+    due = [
+        decode_job(record.value).due_ms for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
+    ]
     assert before + 225_000 <= min(due)
     assert max(due) <= now_ms() + 300_000
     # The chance that twenty draws from 75 s lie within 10 s is 1 in 10^16.
@@ -327,20 +352,20 @@ async def test_jobs_that_failed_together_are_repeated_at_different_times(store: 
 @pytest.mark.parametrize("value", [b'{"v":2,"kind":"kind"}', b"nonsense", b'{"v":1,"kind":"x\xff"}', b"[" * 5000])
 async def test_an_unreadable_job_is_parked_and_returned_unchanged(store: kvstore.Client, value: bytes) -> None:
     """In the past, such a job ended the worker, and every worker after it."""
-    key = jobs.job_key("kind", "bad", 1)
+    key = jobs.job_key(Service.ORDERS, "kind", "bad", 1)
     await store.put(key, value)
     async with working(store, kind=counted):
-        await store.txn(success=[jobs.put("kind", "good")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "good")])
         await all_done(store)
     assert await count_of(store, DONE) == 1
-    [record] = (await store.range(prefix=jobs.PARKED)).records
+    [record] = (await store.range(prefix=jobs.parked_of(Service.ORDERS))).records
     parked = decode_parked(record.value)
     assert (parked.code, parked.job.kind, parked.job.subject) == ("unreadable", "kind", "bad")
-    assert await jobs.unpark(store, "kind", "bad")
+    assert await jobs.unpark(store, Service.ORDERS, "kind", "bad")
     given_back = await store.get(key)
     assert given_back is not None
     assert given_back.value == value
-    assert await count_of(store, jobs.PARKED) == 0
+    assert await count_of(store, jobs.parked_of(Service.ORDERS)) == 0
 
 
 async def test_a_job_is_parked_even_if_its_side_write_is_refused(store: kvstore.Client) -> None:
@@ -354,58 +379,58 @@ async def test_a_job_is_parked_even_if_its_side_write_is_refused(store: kvstore.
             return [], [kvstore.Put(b"flag", code.encode())]
         raise ValueError(job.subject)
 
-    await store.put(jobs.job_key("kind", "b", 1), b"nonsense")
-    await store.put(jobs.job_key("kind", "c", 1), b"nonsense")
-    worker = asyncio.create_task(Worker(store, {"kind": hopeless}, also_parked=fails).run())
-    await store.txn(success=[jobs.put("kind", "a")])
+    await store.put(jobs.job_key(Service.ORDERS, "kind", "b", 1), b"nonsense")
+    await store.put(jobs.job_key(Service.ORDERS, "kind", "c", 1), b"nonsense")
+    worker = asyncio.create_task(Worker(store, Service.ORDERS, {"kind": hopeless}, also_parked=fails).run())
+    await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
     await all_done(store)
     assert not worker.done()
     worker.cancel()
     with pytest.raises(asyncio.CancelledError):
         await worker
-    assert await count_of(store, jobs.PARKED) == 3
+    assert await count_of(store, jobs.parked_of(Service.ORDERS)) == 3
     flag = await store.get(b"flag")
     assert flag is not None
     assert flag.value == b"unreadable"
 
 
 async def test_a_job_claimed_by_a_newer_worker_is_left_alone(store: kvstore.Client) -> None:
-    key = jobs.job_key("kind", "bad", 1)
+    key = jobs.job_key(Service.ORDERS, "kind", "bad", 1)
     await store.put(key, b'{"v":2}')
     record = await store.get(key)
     assert record is not None
-    said = jobs.job_at(key)
+    said = jobs.job_at(Service.ORDERS, key)
     assert said is not None
-    await store.put(jobs.CLAIMS + b"kind/bad", b"")
+    await store.put(jobs.claims_of(Service.ORDERS) + b"kind/bad", b"")
     assert not await jobs.park_unread(store, record, said)
     assert await store.get(key) == record
 
 
 async def test_foreign_keys_among_the_jobs_are_ignored(store: kvstore.Client) -> None:
-    await store.put(b"job/0000000000000001", b"")
-    await store.put(b"job/0/kind/a", b"")
+    await store.put(b"orders/job/0000000000000001", b"")
+    await store.put(b"orders/job/0/kind/a", b"")
     async with working(store, kind=counted):
-        await store.txn(success=[jobs.put("kind", "good")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "good")])
 
         async def done() -> bool:
             return await count_of(store, DONE) == 1
 
         await until(done, PATIENCE_S, "the job is done")
-    assert await count_of(store, jobs.JOBS) == 2
+    assert await count_of(store, jobs.jobs_of(Service.ORDERS)) == 2
 
 
 async def test_an_unreadable_parked_job_is_listed_and_kept(store: kvstore.Client) -> None:
-    await store.put(jobs.PARKED + b"kind/a", b'{"v":2}')
-    [record] = (await store.range(prefix=jobs.PARKED)).records
-    parked = jobs.read_parked(record)
+    await store.put(jobs.parked_of(Service.ORDERS) + b"kind/a", b'{"v":2}')
+    [record] = (await store.range(prefix=jobs.parked_of(Service.ORDERS))).records
+    parked = jobs.read_parked(Service.ORDERS, record)
     assert (parked.code, parked.job.kind, parked.job.subject) == ("unreadable", "kind", "a")
-    assert await jobs.unpark(store, "kind", "a") is None
-    assert await count_of(store, jobs.PARKED) == 1
+    assert await jobs.unpark(store, Service.ORDERS, "kind", "a") is None
+    assert await count_of(store, jobs.parked_of(Service.ORDERS)) == 1
 
 
 async def one_job(store: kvstore.Client) -> tuple[jobs.Job, int]:
-    await store.txn(success=[jobs.put("kind", "a")])
-    [record] = (await store.range(prefix=jobs.JOBS)).records
+    await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
+    [record] = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
     return decode_job(record.value), record.mod_revision
 
 
@@ -458,19 +483,23 @@ async def test_an_effect_whose_condition_does_not_hold_leaves_the_job(store: kvs
     assert not await run.finish([absent], [kvstore.Add(DONE + b"a", 1)])
     assert await store.get(DONE + b"a") is None
     assert await run.finish()
-    assert await count_of(store, jobs.JOBS) == await count_of(store, jobs.CLAIMS) == 0
+    assert (
+        await count_of(store, jobs.jobs_of(Service.ORDERS))
+        == await count_of(store, jobs.claims_of(Service.ORDERS))
+        == 0
+    )
 
 
 async def test_a_worker_leaves_other_queues_alone(store: kvstore.Client) -> None:
     async with working(store, kind=counted):
-        await store.txn(success=[jobs.put("theirs", "a", queue="theirs"), jobs.put("kind", "a")])
+        await store.txn(success=[jobs.put(Service.USERS, "theirs", "a"), jobs.put(Service.ORDERS, "kind", "a")])
         await all_done(store)
-    assert await count_of(store, jobs.PARKED) == 0
-    (record,) = (await store.range(prefix=jobs.jobs_of("theirs"))).records
-    worker = asyncio.create_task(Worker(store, {"theirs": counted}, queue="theirs").run())
+    assert await count_of(store, jobs.parked_of(Service.ORDERS)) == 0
+    (record,) = (await store.range(prefix=jobs.jobs_of(Service.USERS))).records
+    worker = asyncio.create_task(Worker(store, Service.USERS, {"theirs": counted}).run())
 
     async def done() -> bool:
-        return await count_of(store, jobs.jobs_of("theirs")) == 0
+        return await count_of(store, jobs.jobs_of(Service.USERS)) == 0
 
     await until(done, PATIENCE_S, "the other queue is empty")
     worker.cancel()
@@ -493,10 +522,10 @@ async def test_a_worker_survives_an_outage_of_the_store(
             raise kvstore.Unavailable("no leader can be reached now")
         return whole(*args, **more)
 
-    worker = asyncio.create_task(Worker(store, {"kind": counted}).run())
+    worker = asyncio.create_task(Worker(store, Service.ORDERS, {"kind": counted}).run())
     workers = {worker}
     monkeypatch.setattr(type(store), call, lambda _, *args, **more: away(*args, **more))
-    await store.txn(success=[jobs.put("kind", "1")])
+    await store.txn(success=[jobs.put(Service.ORDERS, "kind", "1")])
     await all_done(store)
     assert failed == 3
     assert not worker.done()

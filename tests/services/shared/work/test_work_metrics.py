@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.web.app import operators_app
 from services.shared.web.in_flight import STATE
 from services.shared.web.metrics import Metrics
@@ -38,7 +39,7 @@ class Told:
         self.registry = CollectorRegistry()
         handlers = dict.fromkeys(KINDS, handler)
         self.metrics = WorkMetrics(self.registry, handlers, CODES)
-        self.worker = Worker(store, handlers, metrics=self.metrics, lease_s=lease_s)
+        self.worker = Worker(store, Service.ORDERS, handlers, metrics=self.metrics, lease_s=lease_s)
         self.app = operators_app(
             store, metrics=Metrics(self.registry), why_not_ready=lambda: self.worker.why_not_working
         )
@@ -101,14 +102,19 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
                 await finish(run)
 
     told = Told(store, handler)
-    await store.put(jobs.job_key("kind", "unread", 1), b"nonsense")
+    await store.put(jobs.job_key(Service.ORDERS, "kind", "unread", 1), b"nonsense")
     names = ("done", "parked", "again", "exhausted", "refused", "unheard-of")
     async with told.working():
-        await store.txn(success=[*(jobs.put("kind", name) for name in names), jobs.put("kind", "dropped", once=True)])
-        await store.txn(success=[jobs.put("nobodys", "a")])
+        await store.txn(
+            success=[
+                *(jobs.put(Service.ORDERS, "kind", name) for name in names),
+                jobs.put(Service.ORDERS, "kind", "dropped", once=True),
+            ]
+        )
+        await store.txn(success=[jobs.put(Service.ORDERS, "nobodys", "a")])
 
         async def none_left() -> bool:
-            return (await store.range(prefix=jobs.JOBS, count_only=True)).count == 0
+            return (await store.range(prefix=jobs.jobs_of(Service.ORDERS), count_only=True)).count == 0
 
         await until(none_left, PATIENCE_S, "no job", poll_s=0.01)
         await told.becomes(lambda: told.value("jobs_running") == 0, "nothing running")
@@ -165,9 +171,9 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
     # A job that must run at once is as late as it is old. A job that is not due yet is not late.
     await store.txn(
         success=[
-            jobs.put("kind", "late", due_ms=due_ms),
-            jobs.put("kind", "at-once", once=True),
-            jobs.put("kind", "later", due_ms=now_ms() + 3_600_000),
+            jobs.put(Service.ORDERS, "kind", "late", due_ms=due_ms),
+            jobs.put(Service.ORDERS, "kind", "at-once", once=True),
+            jobs.put(Service.ORDERS, "kind", "later", due_ms=now_ms() + 3_600_000),
         ]
     )
     async with told.working():
@@ -196,10 +202,10 @@ async def test_a_lost_lease_and_its_interrupted_jobs_are_counted(store: kvstore.
 
     told = Told(store, waits, lease_s=2.0)
     async with told.working():
-        await store.txn(success=[jobs.put("kind", "a")])
+        await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await began.wait()
         assert told.worker.why_not_working == ""
-        [claim] = (await store.range(prefix=jobs.CLAIMS)).records
+        [claim] = (await store.range(prefix=jobs.claims_of(Service.ORDERS))).records
         assert claim.lease is not None
         may_end = True
         await store.revoke_lease(claim.lease)
