@@ -168,9 +168,7 @@ def _operation(given: _Operation) -> model.Operation:
     named = {field: value for field, value in asdict(given).items() if value is not None}
     if len(named) != 1:
         what = " and ".join(named) or "nothing"
-        raise click.UsageError(
-            f"an operation is one of put, delete, range, add, append and txn; here it is {what}"
-        )
+        raise click.UsageError(f"an operation is one of put, delete, range, add, append and txn; here it is {what}")
     ((name, fields),) = named.items()
     if isinstance(fields, _Txn):
         return _txn(fields)

@@ -357,6 +357,10 @@ class RaiseVersion(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
     version: int
 
 
+class SkipRevisions(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=37):
+    """Go on `RESTORED_AHEAD` revisions higher, and forget the history. Only a recovery writes this into the log."""
+
+
 class DescribeLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=25):
     """Read how long a lease has to live. `keys` also asks for the keys of its records."""
 
@@ -519,6 +523,7 @@ Mutation = Union[
     KeepLease,
     ExpireLeases,
     RaiseVersion,
+    SkipRevisions,
     SetAccess,
     SetAppendAccess,
     RemoveAccess,
@@ -556,8 +561,8 @@ class RangeResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     def is_from_backup(self, record: Record) -> bool:
         """Return whether a record of this result comes from a backup, and was not written since the restore.
 
-        A restored store begins 10,000,000,000 revisions above its backup. So this is also true for a record that is
-        older than that many changes.
+        A restored store begins 10,000,000,000 revisions above its backup, and a recovery skips as many. So this is also
+        true after a recovery, and for a record that is older than that many changes.
         """
         return self.revision - record.mod_revision >= RESTORED_AHEAD
 

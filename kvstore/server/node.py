@@ -391,7 +391,9 @@ class ServerNode:
         try:
             mutation = codec.decode_mutation(frame.request)
             limits.check_mutation(mutation, len(frame.request))
-            if isinstance(mutation, (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion)):
+            if isinstance(
+                mutation, (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions)
+            ):
                 raise Refused("only the leader itself may propose this")
             if self._quota.exceeded:
                 self._quota.check(mutation)

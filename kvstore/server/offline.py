@@ -9,11 +9,11 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, BinaryIO
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 
-from kvstore.protocol import backup
+from kvstore.protocol import backup, codec, versions
 from kvstore.protocol.errors import Refused, StartupError
-from kvstore.protocol.model import AccessKey, Member
+from kvstore.protocol.model import AccessKey, Member, RaiseVersion, SkipRevisions
 from kvstore.raft.birth import born_id, founding_id, from_backup
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
@@ -21,6 +21,7 @@ from kvstore.raft.members import Configuration, newest_configuration
 from kvstore.raft.state_directory import StateDirectory
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
+from kvstore.state.access import NODE
 from kvstore.state.machine import Machine
 from kvstore.state.restore import FIRST_TERM, Restoring, first_index
 from kvstore.state.storage import OpenStorage, Storage
@@ -222,7 +223,8 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
     """Make the node of this directory the only member of a new cluster. For the last survivor of an old one.
 
     Everything in its log counts from then on, even if it was never acknowledged. Entries that only other nodes had are
-    lost. Raises the `StartupError` of a start.
+    lost. Clients may know the revisions of those entries, so the new cluster skips revisions as a restore does.
+    Raises the `StartupError` of a start.
     """
     if not files.exists(f"{data_dir}/META") and not files.list_dir(f"{data_dir}/wal"):
         raise StartupError(f"there is no node's data in {data_dir}")
@@ -246,12 +248,20 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
             directory.claim(Meta.of(name, new_id, ancestors))
             alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
             wal.set_term(wal.term + 1, None)  # so messages of its old leader are out of date
+            wal.append(bytes([EntryKind.DATA]) + _skipping_revisions(), wal.last_index + 1, wal.term)
             wal.append(bytes([EntryKind.MEMBERS]) + alone.encode(), wal.last_index + 1, wal.term)
             wal.sync()
             wal.close()
             last_index = wal.last_index
     lost = tuple(member.name for member in configuration.members if member.name != name)
     return Recovered(new_id, ancestors[0] if ancestors else "", last_index, lost)
+
+
+def _skipping_revisions() -> bytes:
+    """Return the payload of a log entry that skips revisions. The only member may raise the version for that."""
+    requests = (RaiseVersion(versions.WITH_APPEND), SkipRevisions())
+    items = [codec.RawActorItem(0, 0, 0, Raw(codec.encode_request(request)), NODE) for request in requests]
+    return codec.encode_batch(0, items, versions.WITH_APPEND)
 
 
 def replay(

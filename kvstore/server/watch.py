@@ -509,7 +509,7 @@ class WatchHub:
             return
         if self._count:
             changes = machine.fresh_changes(first, SLICE_CHANGES)
-            if changes is None:  # a snapshot was installed, or very much was applied at once
+            if not changes:  # a snapshot was installed, very much was applied at once, or revisions were skipped
                 self._all_fall_behind(first, revision)
             else:
                 self._deliver(changes, _State.LIVE, 0)

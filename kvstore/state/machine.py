@@ -405,6 +405,9 @@ class Machine:
             return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
         if isinstance(request, Compact):
             return _compact(view, request.revision)
+        if isinstance(request, model.SkipRevisions):
+            view.revision = view.compacted_revision = view.revision + model.RESTORED_AHEAD
+            return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.RaiseVersion):
             if request.version > versions.VERSION:
                 raise newer_entry(self._position.index + 1, request.version)

@@ -270,7 +270,7 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
         kind.__name__: lambda choose, kind=kind: kind()
         for kind in (
             *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
-            *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked),
+            *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked, model.SkipRevisions),
         )
     },
 }

@@ -561,11 +561,16 @@ async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
     before = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"))
     recovered = offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "store"), EMBEDDED_NODE)
     assert recovered.old_cluster_id == before["cluster_id"] != recovered.cluster_id
-    assert recovered.last_index == before["log"]["last_index"] + 1
+    assert recovered.last_index == before["log"]["last_index"] + 2
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         assert await kv.get(b"empty") is not None
         assert (await kv.status()).cluster_id == recovered.cluster_id
-        await kv.put(b"after", b"")
+        # The lost nodes may have given out the next revisions, so these are not used again.
+        lost = before["state"]["revision"] + 1000
+        assert (await kv.append(b"log/", b"")).key == kvstore.append_key(b"log/", lost - 999 + RESTORED_AHEAD)
+        with pytest.raises(Refused, match="is compacted"):
+            async with kv.watch(prefix=b"", from_revision=lost) as changes:
+                await anext(changes)
     with pytest.raises(StartupError) as refused:
         offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "store"), "another")
     assert refused.value.code == "data_dir_mismatch"
