@@ -1,8 +1,8 @@
 """Files and directories that only their owner can use: data, backups, keys.
 
 They are private from the moment at which they are made. After a later `chmod`, somebody else might already have them
-open. The umask does not matter, because it can only take rights away. (services/private_files.py does the same for the
-services, which may not import this.)
+open. The umask does not matter, because it can only take rights away. (services/shared/private_files.py does the same
+for the services, which may not import this.)
 """
 
 from __future__ import annotations

@@ -102,13 +102,11 @@ def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> 
 
 @pytest.mark.parametrize("root", ["kvstore", "services", "bench", "tests"])
 def test_no_modules_import_each_other_in_a_circle(root: str) -> None:
-    """Imports for the type checker count too. Only among the tests they do not: the parts of a simulated world name
-    the world in their types."""
+    """Imports for the type checker count too, except in the simulation: all parts of its world name the world."""
     known = modules(root)
+    needs = {name: imported(path, known, with_types="tests.simulation" not in name) for name, path in known.items()}
     try:
-        TopologicalSorter(
-            {name: imported(path, known, with_types=root != "tests") for name, path in known.items()}
-        ).prepare()
+        TopologicalSorter(needs).prepare()
     except CycleError as error:
         pytest.fail(f"these modules import each other in a circle: {' -> '.join(reversed(error.args[1]))}")
 

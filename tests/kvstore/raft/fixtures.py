@@ -6,7 +6,7 @@
   and does nothing else.
 - `Answer`, `Lines`: the outcome of a request, and the lines of a log.
 
-Whole nodes and clusters are in `raft_cluster.py`.
+Whole nodes and clusters are in `cluster.py`.
 """
 
 from __future__ import annotations
