@@ -22,6 +22,7 @@ from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Role, Tokens
 from tests.cluster.harness import ClusterProcesses
 from tests.services.helpers.processes import ServiceProcess
+from tests.services.helpers.shop import blank_session
 
 BUYERS = 64
 STOCK = 500

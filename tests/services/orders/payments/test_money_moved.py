@@ -304,7 +304,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
             assert record is not None
             run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
             assert run is not None
-            await reconciliation_rounds.look(store, run)
+            await reconciliation_rounds.reconcile_page(store, run)
         (left,) = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
         assert jobs.decode_job(left.value).kind == reconciliation_rounds.RECONCILE_JOB
 
