@@ -40,6 +40,8 @@ _SINCE: dict[type, int] = {
     model.SetAppendAccess: WITH_APPEND,
     model.Append: WITH_APPEND,
 }
+NEWEST_NEED = max(_SINCE.values())
+"""No request needs a newer version than this one."""
 
 
 def needed_by(mutation: model.Mutation) -> int:

@@ -399,7 +399,7 @@ class ServerNode:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
                 raise Refused("session, seq and acked_below are numbers from 0 to 2^63 - 1")
-            if self._batcher.entry_version < versions.VERSION:
+            if self._batcher.entry_version < versions.NEWEST_NEED:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
             kept = self.machine.kept_answer(frame, actor)  # an earlier attempt may have come before the store was full
