@@ -294,11 +294,22 @@ def orders(
 @click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
 @click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
 @click.option(
+    "--users-endpoints", default="", envvar="KVSTORE_USERS_URL", metavar="URL",
+    help="The cluster of the user service, if it has its own. Then --endpoints is that of the order service.",
+)  # fmt: skip
+@click.option(
     "--demo", "demo_dir", default="", metavar="DIRECTORY",
     help="Let anybody on this machine kill nodes and start a flash sale. Name the --data-dir of `kvstore dev`.",
 )  # fmt: skip
 def pages(
-    users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, demo_dir: str, **options: Any
+    users_url: str,
+    orders_url: str,
+    name: str,
+    public_url: str,
+    time_zone: str,
+    users_endpoints: str,
+    demo_dir: str,
+    **options: Any,
 ) -> None:
     """Run the pages for browsers: the shop, the back office, and the cluster.
 
@@ -310,7 +321,7 @@ def pages(
     from services.pages.app import checked_site, create_app
     from services.tools.demo.controls import DemoControls
 
-    site = checked_site(users_url, orders_url, name, public_url, time_zone, is_demo=bool(demo_dir))
+    site = checked_site(users_url, orders_url, name, public_url, time_zone, users_endpoints, is_demo=bool(demo_dir))
     if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")
     controls = partial(DemoControls, data_dir=demo_dir, users_url=site.users_url, orders_url=site.orders_url)

@@ -25,9 +25,10 @@ class LineProblem(StrEnum):
     INSUFFICIENT_STOCK = "insufficient_stock"
 
 
-class CartLineBody(Struct, frozen=True):
+class CartLineBody(Struct, frozen=True, omit_defaults=True):
     """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is null if the
-    product has no price in the cart's currency. `available` is the number of pieces that can be ordered now.
+    product has no price in the cart's currency. `available` is the number of pieces that can be ordered now. If
+    the product has a picture, `picture` is its hash.
 
     The problems `product_changed` and `mixed_currencies` mean that the shop has changed the product since it was put
     into the cart. To order the changed product, put it into the cart again. If the cart has other products in the old
@@ -41,6 +42,17 @@ class CartLineBody(Struct, frozen=True):
     total: int | None
     available: int
     problem: LineProblem | None
+    picture: str = ""
+
+
+class QuoteBody(Struct, frozen=True):
+    """The price of some goods at this moment. The fields are those of a cart with these lines. `currency` is that of
+    the first product that is for sale, or null."""
+
+    currency: str | None
+    lines: tuple[CartLineBody, ...]
+    total: int | None
+    can_be_ordered: bool
 
 
 class CartBody(Struct, frozen=True):

@@ -210,6 +210,63 @@ class ReturnBody(Struct, frozen=True, rename={"refund_number": "refund"}):
     updated_at: Timestamp
 
 
+class OrderAction(StrEnum):
+    """A command that changes an order, or one of its parts."""
+
+    PAY = "pay"
+    CANCEL = "cancel"
+    CHANGE_ADDRESS = "change_address"
+    REQUEST_RETURN = "request_return"
+    CAPTURE = "capture"
+    REFUND = "refund"
+    SETTLE_OUTSIDE = "settle_outside"
+    SHIP = "ship"
+    CANCEL_LINES = "cancel_lines"
+    DELIVER = "deliver"
+    LOSE = "lose"
+    TAKE_BACK = "take_back"
+    APPROVE_RETURN = "approve_return"
+    REJECT_RETURN = "reject_return"
+    RECEIVE_RETURN = "receive_return"
+    CLOSE_RETURN = "close_return"
+
+
+class ActionBody(Struct, frozen=True, omit_defaults=True):
+    """An action that the caller can take now. `number` is the payment, refund, shipment or return that it is about.
+    `lines` are the most pieces that the command can name, and `amount` is the most money, in minor units. A field is
+    left out if the action does not have it."""
+
+    name: OrderAction
+    number: int = 0
+    lines: tuple[LineItem, ...] = ()
+    amount: int = 0
+
+
+class ShippingHold(StrEnum):
+    """Why goods that were paid cannot be shipped.
+
+    - `money_went_back`: the customer got money back at the provider, and staff have to check it. Only staff see this.
+    - `refunded`: all money was refunded, and not as goodwill. Only goods that cost nothing can be shipped.
+    """
+
+    MONEY_WENT_BACK = "money_went_back"
+    REFUNDED = "refunded"
+
+
+class OverviewBody(Struct, frozen=True):
+    """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
+    moment. `owed_refunds` are the numbers of the failed refunds that the shop has to pay in another way."""
+
+    order: OrderBody
+    payments: list[PaymentBody]
+    refunds: list[RefundBody]
+    shipments: list[ShipmentBody]
+    returns: list[ReturnBody]
+    actions: list[ActionBody]
+    shipping_hold: ShippingHold | None
+    owed_refunds: tuple[int, ...]
+
+
 class NoteBody(Struct, frozen=True):
     """A note of staff on an order. `user_id` is its author."""
 

@@ -9,7 +9,16 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
-from services.contracts.orders import EventBody, LineItem, OrderBody, OrderTotalBody, StaffOrderBody, StatisticsBody
+from services.contracts.orders import (
+    EventBody,
+    LineItem,
+    OrderBody,
+    OrderTotalBody,
+    OverviewBody,
+    StaffOrderBody,
+    StatisticsBody,
+)
+from services.orders.actions import overview_of
 from services.orders.checkout.placement import LineItemInput, OrderInput, OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
@@ -34,7 +43,7 @@ from services.orders.staff.statistics import StatisticsQuery, read_statistics
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Answer
-from services.shared.store.ids import Id
+from services.shared.store.ids import Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, read_keys, revision_of
@@ -123,6 +132,16 @@ class OrderEndpoints:
         """
         order, revision = await self._order(call, id)
         return tagged_response(call.request, order_body(order), revision)
+
+    @get("/v1/orders/{id}/overview", {200: OverviewBody}, access=Access.SIGNED_IN)
+    async def read_order_overview(self, call: Call, id: Id) -> web.Response:
+        """Read an order with its parts, and the actions that it allows
+
+        A client can offer exactly these actions, and need not know the rules. Customers get their own actions, and
+        staff get all. If the order changes meanwhile, the command is still refused.
+        """
+        found = await self._orders.read_for(call.caller, id)
+        return json_response(encode(overview_of(found, now_ms(), is_staff=call.caller.is_staff)))
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
     async def read_order_total(self, call: Call, id: Id) -> web.Response:

@@ -10,7 +10,7 @@ first reads the events after `Last-Event-ID`, and then watches the store from th
 nothing about a client. If the order has no event with the given id, the request is refused.
 
 **A stream ends** when its token expires, soon after the user's session ends, and if the client does not read for
-`STALLED_S`.
+`streams.STALLED_S`.
 """
 
 from __future__ import annotations
@@ -29,14 +29,9 @@ from services.shared.store.records import encode
 from services.shared.web.answers import add_headers
 from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE, began_to_stream
+from services.shared.web.streams import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
 from services.shared.web.tokens import Caller, Tokens
 
-# Many proxies close a silent connection after a minute.
-HEARTBEAT_S: Final = 15.0
-# How often a stream checks whether the process is stopping, and whether the client may still read. A stopping process
-# has ten seconds.
-POLL_EVERY_S: Final = 1.0
-STALLED_S: Final = 10.0
 STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and some 50 KB
 STREAMS_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
 _RETRY_AFTER_S: Final = 10
@@ -148,18 +143,6 @@ class EventFeed:
                         await write_event(response, _frame(event))
             finally:
                 following.cancel()
-
-
-def has_left(request: web.Request) -> bool:
-    """Return whether the client has closed the connection. Without this, a stream would notice it only at its next
-    heartbeat."""
-    return request.transport is None or request.transport.is_closing()
-
-
-async def write_event(response: web.StreamResponse, data: bytes) -> None:
-    """Send data. Raises ConnectionError, and TimeoutError if the client does not read."""
-    async with asyncio.timeout(STALLED_S):
-        await response.write(data)
 
 
 def _frame(event: EventRecord) -> bytes:

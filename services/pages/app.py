@@ -13,13 +13,13 @@ from aiohttp import web
 import kvstore
 from services.pages.cluster.controls import Controls
 from services.pages.cluster.monitor import Monitor
-from services.pages.cluster.page import ClusterPages
+from services.pages.cluster.page import ClusterPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, orders, products, sign_in
 from services.pages.staff import customers, overview
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
-from services.pages.visit import Site
+from services.pages.visit import Backends, Site
 from services.shared.customer_keys import beside
 from services.shared.private_files import renewed_secret
 from services.shared.web.app import plain_app
@@ -32,7 +32,9 @@ _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it withou
 _PARTS = (products, cart, orders, sign_in, account, overview, staff_orders, staff_products, customers)
 
 
-def checked_site(users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, *, is_demo: bool) -> Site:
+def checked_site(
+    users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, users_endpoints: str, *, is_demo: bool
+) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
     for option, url in (("--users-url", users_url), ("--orders-url", orders_url), ("--public-url", public_url)):
@@ -49,6 +51,7 @@ def checked_site(users_url: str, orders_url: str, name: str, public_url: str, ti
         name=name,
         public_url=public_url.rstrip("/"),
         zone=zone,
+        users_endpoints=users_endpoints,
         is_demo=is_demo,
     )
 
@@ -67,25 +70,34 @@ def create_app(
     site: Site,
     open_controls: Callable[[kvstore.Client], Controls] | None = None,
 ) -> web.Application:
-    """Make the application. `open_controls` makes the buttons of the demo."""
+    """Make the application. `store` is the cluster of the order service, or the only one. `open_controls` makes the
+    buttons of the demo. Raises what `kvstore.connect` raises.
+
+    The pages only show the state of a cluster. So they start without one, and are ready without one."""
     assert site.is_demo == (open_controls is not None)
     controls = open_controls(store) if open_controls is not None else None
-    monitor, router = Monitor(store), Router(site, limit)
-    app = plain_app(store, access_log)
+    users_store = kvstore.connect(site.users_endpoints) if site.users_endpoints else None
+    monitors = {name: Monitor(one) for name, one in (("orders", store), ("users", users_store)) if one is not None}
+    backends = Backends(site)
+    app = plain_app(None, access_log)
     pages = [page for part in _PARTS for page in part.PAGES]
-    app.add_routes(router.routes([*pages, *ClusterPages(store, monitor, controls).pages()]))
+    app.add_routes(Router(site, backends, limit).routes([*pages, ClusterPage(monitors, controls).page()]))
 
     async def running(_: web.Application) -> AsyncIterator[None]:
         # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
-        connector = outgoing(limit=0)
-        async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as router.session:
+        async with aiohttp.ClientSession(connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session:
+            backends.users.session = backends.orders.session = session
             yield
+            await backends.renewals.close()
         if controls is not None:
             await controls.close()
+        if users_store is not None:
+            await users_store.close()
 
     async def monitoring() -> None:
         # In the demo, the first visitor already finds plots.
-        await asyncio.gather(monitor.run(), *([monitor.view()] if site.is_demo else []))
+        first_views = [monitor.view() for monitor in monitors.values() if site.is_demo]
+        await asyncio.gather(*(monitor.run() for monitor in monitors.values()), *first_views)
 
     app.cleanup_ctx.append(running)
     app.cleanup_ctx.append(beside(monitoring))

@@ -1,12 +1,16 @@
 """Calls the user service and the order service for a visitor.
 
 The pages have no rights of their own there. Each call has the visitor's token, so the service decides what is allowed.
+
+Either service may be away, or hang. Then only the pages that need it fail. A page that can do without an answer asks
+with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so the process keeps room for the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, Literal, TypeVar
 
 import aiohttp
 import msgspec
@@ -14,15 +18,20 @@ import structlog
 from msgspec import Struct
 
 from services.shared.problems import FieldError, ProblemBody
+from services.shared.web.in_flight import IN_FLIGHT_MAX
 from services.shared.web.paging import Page
 
 T = TypeVar("T")
+ServiceName = Literal["users", "orders"]
 Parameters = Mapping[str, str | int | None]
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for the store, and may do that twice
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
 # A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
 _ROUNDS_MAX: Final = 4
+_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for the page of the cluster
+# With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
+_AWAY_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
 
 log = structlog.get_logger("services.pages")
 
@@ -64,12 +73,39 @@ class Reply(Struct, frozen=True):
         return msgspec.json.decode(self.body, type=kind)
 
 
+class Backend:
+    """One service, for all visitors. Make one per process, and set `session` before the first call."""
+
+    session: aiohttp.ClientSession
+
+    def __init__(self, name: ServiceName, url: str) -> None:
+        self.name: ServiceName = name
+        self.url = url
+        self._calls: dict[object, int] = {}  # under way, by visit
+
+    def away(self) -> Refusal:
+        """Return the refusal that says that this service is away."""
+        return Refusal(f"{self.name}_away", 503, is_passing=True)
+
+    @contextmanager
+    def calling(self, visit: object) -> Iterator[None]:
+        """Count a call of a visit. Raises `Refusal` if too many other visits wait for the service."""
+        if visit not in self._calls and len(self._calls) >= _VISITS_MAX:
+            raise self.away()
+        self._calls[visit] = self._calls.get(visit, 0) + 1
+        try:
+            yield
+        finally:
+            if others := self._calls.pop(visit) - 1:
+                self._calls[visit] = others
+
+
 class Service:
     """One service, for one visitor. `headers` are sent with each call. All methods raise `Refusal`."""
 
-    def __init__(self, session: aiohttp.ClientSession, url: str, headers: dict[str, str]) -> None:
-        self._session = session
-        self._url = url
+    def __init__(self, backend: Backend, headers: dict[str, str]) -> None:
+        self.name = backend.name
+        self._backend = backend
         self._headers = headers
 
     async def get(self, path: str, kind: type[T], **parameters: str | int | None) -> T:
@@ -111,19 +147,22 @@ class Service:
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
         given = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
         try:
-            async with self._session.request(
-                method, self._url + path, params=given, data=body, headers=all_headers, timeout=_TIMEOUT
-            ) as answer:
-                await _check(answer)
-                return Reply(answer.status, answer.headers, await answer.read())
+            with self._backend.calling(self):
+                async with self._backend.session.request(
+                    method, self._backend.url + path, params=given, data=body, headers=all_headers, timeout=_TIMEOUT
+                ) as answer:
+                    await self._check(answer)
+                    return Reply(answer.status, answer.headers, await answer.read())
         except (aiohttp.ClientError, TimeoutError) as error:
             raise self._away(error) from None
 
     async def changes(self, path: str) -> AsyncGenerator[None, None]:
         """Read a stream of server-sent events. Yield once for all events that have arrived together."""
         try:
-            async with self._session.get(self._url + path, headers=self._headers, timeout=_STREAM_TIMEOUT) as answer:
-                await _check(answer)
+            async with self._backend.session.get(
+                self._backend.url + path, headers=self._headers, timeout=_STREAM_TIMEOUT
+            ) as answer:
+                await self._check(answer)
                 async for arrived in answer.content.iter_any():
                     if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
                         yield
@@ -131,21 +170,17 @@ class Service:
             raise self._away(error) from None
 
     def _away(self, error: Exception) -> Refusal:
-        log.warning("a service does not answer", url=self._url, error=str(error) or type(error).__name__)
-        return Refusal("service_away", 503, is_passing=True)
+        log.warning("a service does not answer", url=self._backend.url, error=str(error) or type(error).__name__)
+        return self._backend.away()
 
-
-async def _check(answer: aiohttp.ClientResponse) -> None:
-    if answer.status < 400:
-        return
-    try:
-        problem = msgspec.json.decode(await answer.read(), type=ProblemBody)
-    except msgspec.DecodeError:  # the answer is from a proxy between the pages and the service
-        raise aiohttp.ClientError(f"status {answer.status}, without a problem body") from None
-    is_passing = problem.retryable and problem.status == 503
-    raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)
-
-
-async def ready(value: T) -> T:
-    """Return the value. This stands in `asyncio.gather` for a call that is not needed."""
-    return value
+    async def _check(self, answer: aiohttp.ClientResponse) -> None:
+        if answer.status < 400:
+            return
+        try:
+            problem = msgspec.json.decode(await answer.read(), type=ProblemBody)
+        except msgspec.DecodeError:  # the answer is from a proxy between the pages and the service
+            raise aiohttp.ClientError(f"status {answer.status}, without a problem body") from None
+        if problem.code in _AWAY_CODES:
+            raise self._backend.away()
+        is_passing = problem.retryable and problem.status == 503
+        raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)

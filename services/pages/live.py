@@ -19,7 +19,6 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.orders.event_stream import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.visit import Visit
@@ -27,6 +26,7 @@ from services.shared.web.answers import add_headers
 from services.shared.web.client_addresses import counted_client
 from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE, began_to_stream
+from services.shared.web.streams import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
 
 LIFE_S: Final = 120.0  # somebody who has lost a role sees the cluster for at most this long
 STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service
@@ -57,6 +57,7 @@ class Streams:
             raise Refusal("too_many_streams", 429)
 
         async def event() -> bytes:
+            visit.away.clear()
             view = await show(visit)
             if not isinstance(view, View):
                 raise Refusal("not_found", 404)

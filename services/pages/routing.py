@@ -24,14 +24,12 @@ from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl, quote
 
-import aiohttp
 import msgspec
 import structlog
 from aiohttp import BodyPartReader, web
 from aiohttp.http_exceptions import HttpProcessingError
 from msgspec import Struct
 
-import kvstore
 from services.contracts.catalogue import PICTURE_BYTES_MAX
 from services.pages.backend import Refusal
 from services.pages.cookie import Cookies, Memory
@@ -39,7 +37,7 @@ from services.pages.live import Streams
 from services.pages.reader import LANGUAGES
 from services.pages.rendering import View, read_style
 from services.pages.sent_forms import SentForms
-from services.pages.visit import Site, Visit
+from services.pages.visit import Backends, Site, Visit
 from services.shared.problems import Problem
 from services.shared.web.answers import NOTES
 from services.shared.web.bodies import BODY_BYTES_MAX
@@ -54,7 +52,7 @@ Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 _FIELDS_MAX: Final = 300  # the receipt of a return has two for each of 100 lines
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; together they hold 64 MiB
-_TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired"})
+_TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
 
 log = structlog.get_logger("services.pages")
 
@@ -84,12 +82,11 @@ def redirect(address: str) -> web.Response:
 
 
 class Router:
-    """Serves pages. Make one per process, and set `session` before the first request."""
+    """Serves pages. Make one per process."""
 
-    session: aiohttp.ClientSession
-
-    def __init__(self, site: Site, limit: Limit | None) -> None:
+    def __init__(self, site: Site, backends: Backends, limit: Limit | None) -> None:
         self._site = site
+        self._backends = backends
         self._limit = limit
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
@@ -107,7 +104,7 @@ class Router:
         is_https = request.secure or self._site.public_url.startswith("https:")
         memory = self._cookies.read(request, is_https=is_https)
         before = msgspec.msgpack.encode(memory)
-        visit = Visit(request, self._site, self.session, memory or Memory())
+        visit = Visit(request, self._site, self._backends, memory or Memory())
 
         def remember(response: web.StreamResponse) -> None:
             # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
@@ -118,7 +115,7 @@ class Router:
         response: web.StreamResponse
         try:
             await self._admit(page, visit)
-            if not page.is_file and await _renewed(visit):
+            if not page.is_file and visit.token_ends_soon and await visit.renew(is_optional=True):
                 # The old refresh token is good for only ten more seconds. So the browser gets the new one at once,
                 # and not with a page that may be slow. Then it sends the same request again.
                 response = web.Response(status=307, headers={"Location": visit.link()})
@@ -156,12 +153,12 @@ class Router:
         try:
             return await _run(page, visit)
         except Refusal as refusal:
-            if refusal.code not in _TOKEN_REFUSED:
+            if refusal.code not in _TOKEN_REFUSED or visit.user is None:
                 raise
         if page.is_file:
             visit.set_user(None)
         else:
-            await visit.renew()  # the signing key was dropped, or the session has ended
+            await visit.renew()  # the token or the session has ended, or the signing key was dropped
         return await _run(page, visit)
 
     async def _read_form(self, visit: Visit) -> None:
@@ -208,19 +205,6 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
     return bytes(content)
 
 
-async def _renewed(visit: Visit) -> bool:
-    """Renew the visitor's tokens if they end soon. Return whether there are new ones. Raises `Refusal`."""
-    if not visit.token_ends_soon:
-        return False
-    try:
-        await visit.renew()
-    except Refusal as refusal:
-        if not refusal.is_passing:
-            raise
-        return False  # the page of the cluster also works without the services
-    return visit.user is not None
-
-
 def _wants_stream(request: web.Request) -> bool:
     return request.headers.get("Accept") == "text/event-stream"
 
@@ -242,11 +226,7 @@ async def _run(page: Page, visit: Visit) -> web.Response:
         try:
             done = await action(visit)
         except Refusal as refusal:
-            if (
-                refusal.code in _TOKEN_REFUSED
-                or refusal.code == "authentication_required"
-                or _can_repeat(visit, refusal)
-            ):
+            if refusal.code in _TOKEN_REFUSED or _can_repeat(visit, refusal):
                 raise
             visit.refusal = Refusal("outdated_form", 409) if refusal.code == "not_found" else refusal
         else:
@@ -273,15 +253,14 @@ def _refusal_of(error: Exception, visit: Visit) -> Refusal:
         return Refusal(error.code, error.kind.status, error.detail)
     if isinstance(error, web.HTTPRequestEntityTooLarge):
         return Refusal("body_too_large", 413)
-    if isinstance(error, kvstore.Unavailable):
-        return Refusal("store_unavailable", 503, is_passing=True)
     log.error("unexpected error", path=visit.request.path, request_id=visit.request[NOTES].request_id, exc_info=error)
     return Refusal("internal", 500)
 
 
 def _failure(visit: Visit, refusal: Refusal) -> web.Response:
-    if refusal.code == "authentication_required" or refusal.code in _TOKEN_REFUSED:
+    if refusal.code in _TOKEN_REFUSED:
         return redirect(f"/sign-in?next={quote(visit.link(), safe='/')}")
+    visit.away.clear()
     request_id = visit.request[NOTES].request_id
     view = View("failure.html", refusal=refusal, can_repeat=_can_repeat(visit, refusal), request_id=request_id)
     return view.response(visit, refusal.status)

@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import secrets
 import time
 import unicodedata
+from collections.abc import Awaitable
 from datetime import tzinfo
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-import aiohttp
 from aiohttp import web
 from msgspec import Struct
 
 from services.contracts.users import SessionBody
-from services.pages.backend import Refusal, Reply, Service, wrong_field
+from services.pages.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
 from services.pages.cookie import Memory, SignedIn
 from services.pages.reader import Reader
+from services.pages.renewals import Renewals
 from services.shared.private_files import Renewed
 from services.shared.web.answers import NOTES, REQUEST_ID_HEADER
 from services.shared.web.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.web.client_addresses import client_address, user_agent
 from services.shared.web.tokens import Role
 
+T = TypeVar("T")
+
+# A page waits this long for an answer that it can do without. An election in the store takes about half of it.
+OPTIONAL_WITHIN_S: Final = 2.0
 # An access token is replaced this long before its end. So it does not expire between the calls of one page.
 _RENEW_BEFORE_S: Final = 60.0
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes. It cannot be `..`
@@ -36,6 +42,7 @@ class Site(Struct, frozen=True, kw_only=True):
     - `secret`: encrypts the cookies.
     - `public_url`: the address at which browsers reach the pages. If it is empty, the request says it.
     - `zone`: the shop's time zone, or None for that of this machine.
+    - `users_endpoints`: the URL of the user service's cluster, if it has its own. `/cluster` then shows both.
     - `is_demo`: anybody may see the cluster, and use its buttons.
     """
 
@@ -45,13 +52,23 @@ class Site(Struct, frozen=True, kw_only=True):
     name: str = "kvstore shop"
     public_url: str = ""
     zone: tzinfo | None = None
+    users_endpoints: str = ""
     is_demo: bool = False
+
+
+class Backends:
+    """The part of the calls that all visits of a process share."""
+
+    def __init__(self, site: Site) -> None:
+        self.users = Backend("users", site.users_url)
+        self.orders = Backend("orders", site.orders_url)
+        self.renewals = Renewals()
 
 
 class Visit:
     """One request. Templates know it as `visit`. If a form was refused, `form` still has what the visitor typed."""
 
-    def __init__(self, request: web.Request, site: Site, session: aiohttp.ClientSession, memory: Memory) -> None:
+    def __init__(self, request: web.Request, site: Site, backends: Backends, memory: Memory) -> None:
         self.request = request
         self.site = site
         self.memory = memory
@@ -59,15 +76,16 @@ class Visit:
         self.form: dict[str, str] = {}
         self.upload = b""
         self.refusal: Refusal | None = None
+        self.away: set[ServiceName] = set()
+        """The services without whose answers the page is made. It says so at its top."""
+        self._renewals = backends.renewals
         self.is_stream = False
         self.has_asked_role = False
-        self.confirmed_role: Role | None = None
-        """The visitor's role, if the user service has confirmed it during this request."""
         self._headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
             self._headers[FORWARDED_FOR] = address
-        self.users = Service(session, site.users_url, self._headers)
-        self.orders = Service(session, site.orders_url, self._headers)
+        self.users = Service(backends.users, self._headers)
+        self.orders = Service(backends.orders, self._headers)
         self.set_user(memory.user)
 
     # --- the visitor --------------------------------------------------------------------------------------------------
@@ -85,11 +103,12 @@ class Visit:
         return self.user is not None and self.user.role is Role.ADMIN
 
     def set_user(self, user: SignedIn | None) -> None:
-        """Make the following calls with the token of this user, or without a token."""
+        """Make the following calls with the token of this user, or without a token. A token that has ended is not sent,
+        so the products can be seen while it cannot be renewed."""
         self.memory.user = user
         self.request[NOTES].caller_id = user.user_id if user is not None else None
         self._headers.pop("Authorization", None)
-        if user is not None:
+        if user is not None and self.has_token:
             self._headers["Authorization"] = f"Bearer {user.access_token}"
 
     def take_tokens(self, granted: SessionBody, role: Role) -> None:
@@ -103,22 +122,46 @@ class Visit:
         self.set_user(None)
 
     @property
+    def has_token(self) -> bool:
+        """Whether the visitor is signed in, with a token that has not ended."""
+        return self.user is not None and self.user.expires_s > time.time()
+
+    @property
     def token_ends_soon(self) -> bool:
         return self.user is not None and self.user.expires_s - time.time() < _RENEW_BEFORE_S
 
-    async def renew(self) -> None:
-        """Replace the user's tokens. If the session has ended, forget the user. Raises `Refusal`."""
+    async def renew(self, *, is_optional: bool = False) -> bool:
+        """Replace the user's tokens, and return whether there are new ones. If the session has ended, forget the user.
+        With `is_optional`, keep the old tokens if the user service is away or slow. Raises `Refusal`."""
         user = self.user
         if user is None:
-            return
+            return False
+        within_s = OPTIONAL_WITHIN_S if is_optional else None
         try:
-            reply = await self.users.send("POST", "/v1/sessions/refresh", {"refresh_token": user.refresh_token})
+            granted = await self._renewals.renew(self.users, user.refresh_token, within_s)
         except Refusal as refusal:
-            if refusal.status != 401:
+            if refusal.status == 401:
+                self.forget_user()
+            elif not (is_optional and (self.has_token or refusal.status >= 500)):
                 raise
-            self.forget_user()
-        else:
-            self.take_tokens(reply.decoded(SessionBody), user.role)
+            return False
+        if granted is not None:
+            self.take_tokens(granted, user.role)
+        return granted is not None
+
+    async def optional(self, service: Service, calls: Awaitable[T]) -> T | None:
+        """Return the result of calls to a service. If the service is away or slow, return None, and add it to `away`.
+        Raises any other `Refusal`."""
+        try:
+            async with asyncio.timeout(OPTIONAL_WITHIN_S):
+                return await calls
+        except TimeoutError:
+            self.away.add(service.name)
+        except Refusal as refusal:
+            if refusal.status < 500:
+                raise
+            self.away.add(service.name)
+        return None
 
     def say(self, message: str, **values: object) -> None:
         """Show a sentence at the top of the next page."""

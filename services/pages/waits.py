@@ -7,13 +7,14 @@ from typing import Literal
 
 from msgspec import Struct
 
-from services.contracts.orders import OrderBody
+from services.contracts.orders import OrderBody, ShippingHold
 from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
-from services.pages.order_view import OrderView, open_pieces, uncaptured
+from services.pages.order_view import OrderView
 from services.pages.reader import Reader
 from services.pages.wording import N_
 
 Party = Literal["customer", "shop", "worker", "provider", "carrier"]
+_WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
 
 
 class Wait(Struct, frozen=True):
@@ -21,6 +22,17 @@ class Wait(Struct, frozen=True):
 
     party: Party
     text: str
+
+
+def _to_ship(order: OrderBody) -> int:
+    """Return how many pieces of a confirmed order are not shipped yet."""
+    pieces = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
+    return pieces if order.state is OrderState.CONFIRMED else 0
+
+
+def _waits_for_capture(order: OrderBody) -> bool:
+    owed = order.total - sum(line.cancelled * line.unit_price for line in order.lines)
+    return order.state is OrderState.CONFIRMED and order.captured < owed
 
 
 def in_short(order: OrderBody) -> str:
@@ -31,11 +43,11 @@ def in_short(order: OrderBody) -> str:
         return N_("Release of the money")
     if order.return_status is ReturnState.REQUESTED:
         return N_("Decision on a return")
-    if uncaptured(order):
+    if _waits_for_capture(order):
         return N_("Capture of the money")
-    if open_pieces(order):
+    if _to_ship(order):
         return N_("Shipment or cancellation") if order.refunded >= order.captured > 0 else N_("Shipment")
-    if order.return_status in (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED):
+    if order.return_status in _WAITS_FOR_GOODS:
         return N_("Returned goods")
     return N_("Delivery") if any(line.shipped > line.delivered for line in order.lines) else ""
 
@@ -46,7 +58,7 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 
 
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
-    order, payment = view.order, view.payment
+    order, payment, to_ship = view.order, view.payment, _to_ship(view.order)
     until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
     if payment is not None and payment.state is PaymentState.CREATED and not view.is_replacing_card:
         yield "worker", N_("The payment is saved, but it has not been sent to the payment provider yet."), {}
@@ -60,19 +72,19 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "customer", N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
     elif order.expires_at:
         yield "customer", N_("The order is not paid yet. The goods are reserved until %(time)s."), until
-    elif uncaptured(order):
+    elif _waits_for_capture(order):
         yield "shop", N_("The bank holds the money. The shop has to capture it before it ships."), {}
-    elif view.to_ship and view.ship_to is None:
+    elif to_ship and view.ship_to is None:
         yield "customer", N_("The order needs a delivery address before it can be shipped."), {}
-    elif view.to_ship and view.is_blocked:
+    elif to_ship and view.shipping_hold is ShippingHold.MONEY_WENT_BACK:
         yield "shop", N_("Money went back at the provider. Check the refunds before the order is shipped."), {}
-    elif view.to_ship and view.is_refunded:
+    elif to_ship and view.shipping_hold is ShippingHold.REFUNDED:
         yield "shop", N_("All money was refunded, so nothing can be shipped. The shop has to cancel the rest."), {}
-    elif view.to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
-        count: dict[str, object] = {"count": sum(view.to_ship.values())}
+    elif to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
+        count: dict[str, object] = {"count": to_ship}
         yield "shop", N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
-    elif view.to_ship:
-        yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": sum(view.to_ship.values())}
+    elif to_ship:
+        yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": to_ship}
     for shipment in view.shipments:
         if shipment.state is ShipmentState.SHIPPED:
             values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}
@@ -80,7 +92,7 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     for one in view.returns:
         if one.state is ReturnState.REQUESTED:
             yield "shop", N_("The shop has to approve or reject a request (return %(number)s)."), {"number": one.number}
-        elif view.to_come(one):
+        elif one.state in _WAITS_FOR_GOODS:
             yield (
                 "customer",
                 N_("The goods have to be sent back to the shop (return %(number)s)."),
@@ -90,5 +102,5 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
         if refund.state is RefundState.PENDING:
             yield "provider", N_("%(amount)s is being sent back through the payment provider."), amount
-        elif view.allows(refund, "SETTLE_OUTSIDE") and view.refundable >= refund.amount:
+        elif refund.number in view.owed_refunds:
             yield "shop", N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount

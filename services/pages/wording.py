@@ -114,6 +114,8 @@ JOB_KINDS: Final = {
     "users.forget-activity": N_("Remove the activity of an erased customer"),
     "users.mail": N_("Send a mail"),
 }
+# The subject of these jobs begins with the id of an order.
+JOBS_OF_ORDERS: Final = ("payment", "refund", "expire")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
     "action_refused": N_("The payment was not confirmed at the bank."),
@@ -137,7 +139,13 @@ _CHANGED: Final = N_("Your cart or a price has changed. Check the new total, the
 _OUTDATED: Final = N_("Something has changed meanwhile. Check the page, then try again.")
 REFUSALS: Final = {
     # of the pages themselves
-    "service_away": _AWAY,
+    "users_away": N_(
+        "Accounts are not available at the moment, so you cannot sign in or change yours. "
+        "If you have signed in a few minutes ago, you can go on with your orders."
+    ),
+    "orders_away": N_(
+        "Products, carts and orders are not available at the moment. You can still sign in and manage your account."
+    ),
     "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
     "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
     "outdated_form": _OUTDATED,
@@ -184,7 +192,7 @@ REFUSALS: Final = {
     "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),
     "internal": N_("The shop has made a mistake. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
-    **dict.fromkeys(("store_unavailable", "store_full", "overloaded", "shutting_down", "contended"), _AWAY),
+    **dict.fromkeys(("store_full", "overloaded", "contended"), _AWAY),
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
 }
 _FIELD_ERRORS: Final = {

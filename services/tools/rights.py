@@ -11,7 +11,7 @@ a program also has to read them.
 | `users` | the user service, and the commands that do a part of its work (`COMMANDS`) |
 | `orders` | the order service |
 | `worker` | workers |
-| `pages` | the pages in the browser. It writes nothing, and reads the records that `/cluster` shows |
+| `pages` | the pages in the browser. It reads and writes no record. `/cluster` only asks the nodes for their state |
 | `audit` | `python -m services audit`. It reads what the others read, but no keys |
 | `backup` | `kvstore backup`, which reads everything |
 | `seed` | `python -m services seed`. Only a shop for tests needs it |
@@ -25,7 +25,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.pages.cluster.readable import SHOWN
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
 from services.shared.web.app import READY_KEY
@@ -52,15 +51,13 @@ _NOT_CUT_YET: Final = {
     b"users/session/",  # coupling 2
     b"users/ended-session/",  # coupling 3
     b"users/erased-user/",  # coupling 5
-    b"users/user-email/",  # coupling 6
-    b"users/keys",  # coupling 6
 }
 
 RIGHTS: Final[dict[str, Rights]] = {
     "users": _owner(Service.USERS, write={b"orders/job/"}),  # coupling 4
     "orders": _owner(Service.ORDERS, read=_NOT_CUT_YET),
     "worker": _owner(Service.ORDERS),
-    "pages": Rights({*SHOWN, READY_KEY}, frozenset()),
+    "pages": Rights({READY_KEY}, frozenset()),
     "audit": Rights({service.prefix for service in Service}, frozenset()),
     "backup": Rights({b""}, frozenset()),
     "seed": _owner(*Service),

@@ -36,9 +36,8 @@ SERVICES = {
     "shared": set(),
     "contracts": {"shared"},
     "users": BASE,
-    # The single modules are couplings that are still to be cut.
-    "orders": BASE | {"users.email_index", "users.emails"},
-    "pages": BASE | {"orders"},
+    "orders": BASE,
+    "pages": BASE,
     "tools": BASE | {"users", "orders", "pages"},
     "__main__": BASE | {"users", "orders", "pages", "tools"},
 }

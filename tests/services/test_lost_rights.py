@@ -62,7 +62,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/attended", headers=mallory.once()),
         await orders.get(f"{of_order}/details", headers=mine),
-        await orders.get(f"/v1/orders?email={ada.email}", headers=mine),
+        await orders.get(f"/v1/orders?user_id={ada.id}", headers=mine),
     ):
         await problem(answer, 401, "invalid_token")
     assert (await shop.store.range(b"users/user/", limit=1)).revision == before

@@ -21,7 +21,7 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, StoredProduct, no_product
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.records import SKU_PATTERN, Product, Sku
+from services.orders.catalogue.records import ONE_SKU, Product, Sku
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search import Currency, Price, ProductSearch, ProductsQuery
 from services.shared.problems import Problem, field_problem
@@ -38,7 +38,6 @@ from services.shared.web.uploads import Media, Upload
 DELTA_MAX: Final = 1_000_000_000
 SKUS_MAX: Final = 100  # the largest page of products. The longest SKUs then still fit into a request line of 8 KB
 
-_ONE_SKU: Final = SKU_PATTERN.removeprefix(r"\A").removesuffix(r"\Z")
 _WEBP: Final = "image/webp"
 _FOR_EVER: Final = "public, max-age=31536000, immutable"  # a year: caches need not keep anything longer
 
@@ -93,7 +92,7 @@ class StockQuery(Query, frozen=True):
     skus: Annotated[
         str,
         Meta(
-            pattern=rf"\A({_ONE_SKU}(,{_ONE_SKU}){{0,{SKUS_MAX - 1}}})?\Z",
+            pattern=rf"\A({ONE_SKU}(,{ONE_SKU}){{0,{SKUS_MAX - 1}}})?\Z",
             description=f"At most {SKUS_MAX} SKUs with commas between them, with the capitals of the list of products.",
             examples=["mug-blue,tray"],
         ),

@@ -23,7 +23,8 @@ from msgspec import Meta, Struct
 import kvstore
 from services.shared.store.ids import ID_MAX
 
-SKU_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
+ONE_SKU: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
+SKU_PATTERN: Final = rf"\A{ONE_SKU}\Z"
 Sku = Annotated[
     str,
     Meta(

@@ -3,27 +3,43 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Final
 
 from aiohttp import web
 from msgspec import Meta
 
 import kvstore
-from services.contracts.carts import CartBody, CartItemBody
+from services.contracts.carts import CartBody, CartItemBody, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.orders import LineItem, added
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.records import Sku
-from services.orders.checkout.bodies import cart_body, cart_item, priced
-from services.orders.checkout.carts import Carts, StoredCart, read_cart
+from services.orders.catalogue.records import ONE_SKU, Sku
+from services.orders.checkout.bodies import cart_body, cart_item, priced, quote
+from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
+from services.orders.order.records import LINES_MAX
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody
-from services.shared.web.endpoints import Access, Call, Condition, delete, get, post, put
+from services.shared.web.endpoints import Access, Call, Condition, Query, delete, get, post, put
 from services.shared.web.etags import check_match, etag
 from services.shared.web.paging import Page, PageQuery
+
+_ONE_LINE: Final = rf"{ONE_SKU}:[1-9][0-9]{{0,5}}|{ONE_SKU}:{QUANTITY_MAX}"
+
+
+class QuoteQuery(Query, frozen=True):
+    lines: Annotated[
+        str,
+        Meta(
+            pattern=rf"\A({_ONE_LINE})(,({_ONE_LINE})){{0,{LINES_MAX - 1}}}\Z",
+            description=f"At most {LINES_MAX} times `SKU:quantity`, with commas between them. A SKU has the capitals "
+            "of the list of products. The quantities of the same SKU are added.",
+            examples=["mug-blue:2,tray:1"],
+        ),
+    ]
 
 
 class QuantityInput(RequestBody, frozen=True):
@@ -37,6 +53,18 @@ class CartApi:
         self._carts = carts
         self._limits = limits
 
+    @get("/v1/quote", {200: QuoteBody})
+    async def read_quote(self, call: Call, query: QuoteQuery) -> web.Response:
+        """Price goods without a cart
+
+        This is for a guest, whose cart the client keeps. Nothing is stored, and nothing is reserved. If a line could
+        not be ordered, its `problem` says why.
+        """
+        pairs = (line.split(":") for line in query.lines.split(","))
+        wanted = added(tuple(LineItem(sku, int(quantity)) for sku, quantity in pairs))
+        body = await quote(self._store, [CartLine(one.sku, one.quantity) for one in wanted], self._limits)
+        return json_response(encode(body))
+
     @post(
         "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
     )  # fmt: skip
@@ -46,9 +74,7 @@ class CartApi:
         A customer may have at most 20 active carts. A cart is deleted 30 days after its last change.
         """
         user_id = call.caller.user_id
-        return await self._carts.create(
-            call.command, user_id, lambda cart: encode(cart_body(cart, {}, {}, self._limits))
-        )
+        return await self._carts.create(call.command, user_id, lambda cart: encode(cart_body(cart)))
 
     @get("/v1/carts", {200: Page[CartItemBody]}, access=Access.SIGNED_IN)
     async def list_carts(self, call: Call, query: PageQuery) -> web.Response:

@@ -216,9 +216,7 @@ def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Re
     if sum(one.state is ReturnState.REQUESTED for one in draft.returns.values()) >= OPEN_RETURNS_MAX:
         raise Problem("order_state", f"{OPEN_RETURNS_MAX} returns wait for a decision: ask again after that")
     state = RETURN.next(None, ReturnEvent.REQUEST)
-    for line, quantity in checked(
-        draft, items, lambda line: line.delivered - line.returning - line.returned, "can be returned"
-    ):
+    for line, quantity in checked(draft, items, lambda line: line.returnable, "can be returned"):
         draft.set_line(msgspec.structs.replace(line, returning=line.returning + quantity))
     number = order.returns + 1
     draft.set(returns=number)

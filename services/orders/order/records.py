@@ -92,6 +92,11 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.quantity - self.cancelled - self.shipped
 
     @property
+    def returnable(self) -> int:
+        """The number of pieces for which the customer can still request a return."""
+        return self.delivered - self.returning - self.returned
+
+    @property
     def held(self) -> int:
         """The number of open pieces that have stock. It is reserved or allocated, as the order's `stock` says."""
         return self.open - self.unheld

@@ -2,7 +2,7 @@
 
 One of four indexes gives the candidates:
 - the index of orders that need attention, if the query asks for these;
-- the index of one user's orders, if the query names a user or an email, and always for customers;
+- the index of one user's orders, if the query names a user, and always for customers;
 - the index of open returns, if the query asks for orders with a return that waits;
 - otherwise the index by state. A query without a state reads the ranges of all states in one transaction, and merges
   them, the newest first. Only confirmed orders wait for a capture, a shipment or a delivery.
@@ -11,7 +11,7 @@ If the query has a period, only this part of the index is read. Then the record 
 conditions are checked against it. A page ends after `SCANNED_MAX` candidates. So it may have fewer orders than were
 asked for, or none, and its cursor continues after them.
 
-The user service's index of emails leads from an email to the user. It has no emails of erased accounts.
+This service knows no emails. To search by one, a client first asks the user service for the id of the account.
 
 If staff ask for the orders of one customer, that is in the audit log. An order alone names nobody, but such a list says
 what somebody buys.
@@ -48,8 +48,6 @@ from services.shared.store.ids import ID_MAX, Moment, parse_order_number
 from services.shared.store.records import read_keys, read_values
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
 from services.shared.web.tokens import Caller
-from services.users.email_index import find_account
-from services.users.emails import EMAIL_BYTES_MAX, email_or_none
 
 NUMBER_CHARS_MAX: Final = 40
 
@@ -63,16 +61,6 @@ OrderNumber = Annotated[
     ),
 ]
 AttentionCode = Annotated[str, Meta(max_length=64, pattern=r"\A[a-z0-9]+(_[a-z0-9]+)*\Z", examples=["refund_failed"])]
-# JSON Schema's format `email` comes closest to the real check (`email_or_none`).
-CustomersEmail = Annotated[
-    str,
-    Meta(
-        min_length=3,
-        max_length=EMAIL_BYTES_MAX,
-        description="For staff: the customer's complete email. If no account has it, no orders are found.",
-        extra_json_schema={"format": "email"},
-    ),
-]
 
 
 class WaitsFor(StrEnum):
@@ -118,7 +106,6 @@ class OrderQuery(PageQuery, frozen=True):
 
     state: OrderState | None = None
     user_id: Annotated[int, Meta(ge=1, le=ID_MAX, description="For staff.")] | None = None
-    email: CustomersEmail | None = None
     number: OrderNumber | None = None
     sku: Annotated[Sku, Meta(description="Finds orders with this product.")] | None = None
     placed_from: (
@@ -155,11 +142,10 @@ _NOTHING: Final = _Candidates([], [], False)
 
 
 class _Criteria(Struct, frozen=True):
-    """A query, with the user of its email, and its period in milliseconds: from `oldest_ms` on, and before
+    """A query, with its period in milliseconds: from `oldest_ms` on, and before
     `too_new_ms`."""
 
     query: OrderQuery
-    user_id: int | None
     oldest_ms: int | None
     too_new_ms: int | None
 
@@ -168,7 +154,7 @@ class _Criteria(Struct, frozen=True):
         query = self.query
         return (
             query.state in (None, order.state)
-            and self.user_id in (None, order.user_id)
+            and query.user_id in (None, order.user_id)
             and query.needs_attention in (None, bool(order.needs_attention))
             and (query.attention_code is None or query.attention_code in order.attention_codes)
             and (query.waits_for is None or _may_wait_for(order, query.waits_for))
@@ -181,7 +167,7 @@ class _Criteria(Struct, frozen=True):
         """Return how many candidates to read for a page. `decided` are the conditions that the index decides alone."""
         given: dict[_Condition, bool] = {
             "state": self.query.state is not None,
-            "user_id": self.user_id is not None,
+            "user_id": self.query.user_id is not None,
             "sku": self.query.sku is not None,
             "placed": self.oldest_ms is not None or self.too_new_ms is not None,
             "needs_attention": self.query.needs_attention is not None,
@@ -207,6 +193,15 @@ class _Criteria(Struct, frozen=True):
         return max(begin, after_cursor(self.query.starting_after))
 
 
+def _criteria(query: OrderQuery) -> _Criteria:
+    """Return the criteria of a query. Raises `Problem` `invalid_parameter`."""
+    oldest_ms = moment_of("placed_from", query.placed_from)
+    too_new_ms = moment_of("placed_to", query.placed_to)
+    if oldest_ms is not None and too_new_ms is not None and oldest_ms > too_new_ms:
+        raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
+    return _Criteria(query, oldest_ms, too_new_ms)
+
+
 class OrderSearch:
     """Finds orders."""
 
@@ -218,18 +213,17 @@ class OrderSearch:
         """Return a page of the orders that meet the query, and that the caller may read. `staff` is None for customers.
         Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`."""
         if not caller.is_staff:
-            for_staff = (query.needs_attention, query.attention_code, query.email, query.waits_for)
+            for_staff = (query.needs_attention, query.attention_code, query.waits_for)
             if any(one is not None for one in for_staff) or query.user_id not in (None, caller.user_id):
                 raise Problem("forbidden", "Only staff may search the orders of others")
             query = msgspec.structs.replace(query, user_id=caller.user_id)
-        wanted = await self._criteria(query)
-        customer = wanted.user_id if wanted is not None else None
-        if staff is not None and customer not in (None, caller.user_id):
-            await self._audit.record_view(staff, customer)
-        found = await self._candidates(wanted) if wanted is not None else _NOTHING
+        wanted = _criteria(query)
+        if staff is not None and query.user_id is not None and query.user_id != caller.user_id:
+            await self._audit.record_view(staff, query.user_id)
+        found = await self._candidates(wanted)
         chosen: list[OrderBody] = []
         looked_at = 0
-        while wanted is not None and looked_at < len(found.ids) and len(chosen) < query.limit:
+        while looked_at < len(found.ids) and len(chosen) < query.limit:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
             keys = map(order_key, found.ids[looked_at : looked_at + size])
             orders = await read_values(self._store, keys, decode_order)
@@ -252,22 +246,6 @@ class OrderSearch:
         entries = await read_keys(self._store, (open_return_key(wait, order_id) for order_id in ids))
         return {order_id for order_id, entry in zip(ids, entries, strict=True) if entry is not None}
 
-    async def _criteria(self, query: OrderQuery) -> _Criteria | None:
-        """Return the criteria of a query, or None if no order can meet them. Raises `Problem` `invalid_parameter`."""
-        oldest_ms = moment_of("placed_from", query.placed_from)
-        too_new_ms = moment_of("placed_to", query.placed_to)
-        if oldest_ms is not None and too_new_ms is not None and oldest_ms > too_new_ms:
-            raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
-        user_id = query.user_id
-        if query.email is not None:
-            owner = await find_account(self._store, query.email)
-            if owner is None and email_or_none(query.email) is None:
-                raise parameter_problem("email", "invalid_value", "This is not an email address")
-            if owner is None or user_id not in (None, owner):
-                return None
-            user_id = owner
-        return _Criteria(query, user_id, oldest_ms, too_new_ms)
-
     async def _candidates(self, wanted: _Criteria) -> _Candidates:
         """Return the candidates from the index that leaves the fewest."""
         query = wanted.query
@@ -277,8 +255,8 @@ class OrderSearch:
             return _Candidates([b""], [order_id], False) if order_id is not None and is_there else _NOTHING
         if query.needs_attention or query.attention_code is not None:
             return await self._merged([ATTENTION], wanted, wanted.scan_limit("needs_attention"))
-        if wanted.user_id is not None:
-            prefix = user_orders_of(wanted.user_id)
+        if query.user_id is not None:
+            prefix = user_orders_of(query.user_id)
             scan_limit = wanted.scan_limit("user_id", "placed")
             begin, end = wanted.by_time()
             if end and begin >= end:

@@ -22,11 +22,8 @@ from typing import Final, Literal
 from msgspec import Struct
 
 import kvstore
-from services.pages.cluster.entries import Entries, Entry
 from services.pages.cluster.probes import Probe
 from services.shared.web.app import READY_KEY
-
-__all__ = ["ClusterView", "Entry", "Monitor", "NodeView", "Role", "Sample"]
 
 SAMPLE_EVERY_S: Final = 0.5  # an election takes about a second, so it shows in the plots
 SAMPLES_FOR_S: Final = 60.0  # long enough for a flash sale
@@ -77,7 +74,7 @@ class Sample(Struct, frozen=True):
 
 
 class ClusterView(Struct, frozen=True):
-    """The cluster at the newest sample. `samples` has the oldest first, and `entries` the newest first.
+    """The cluster at the newest sample. `samples` has the oldest first.
 
     If no node answers, `error` is the code of the store's error. The other fields then have what was known before.
     `stored_bytes` is the size of all records, with the history that is kept.
@@ -91,12 +88,11 @@ class ClusterView(Struct, frozen=True):
     alarms: list[str] = []
     stored_bytes: int = 0
     samples: list[Sample] = []
-    entries: list[Entry] = []
     error: str = ""
 
 
 class Monitor:
-    """Takes samples while somebody looks. One per process."""
+    """Takes samples while somebody looks. One for each cluster, per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -111,14 +107,12 @@ class Monitor:
             await self._looked.wait()
             async with asyncio.TaskGroup() as group:
                 sampler = _Sampler(self._store, group)
-                following = group.create_task(sampler.entries.follow())
                 while (began_s := time.monotonic()) < self._viewed_s + VIEWED_WITHIN_S:
                     self._view, self._sampled_s = await sampler.sample(), time.monotonic()
                     self._next_sample.set()
                     self._next_sample = asyncio.Event()
                     await asyncio.sleep(began_s + SAMPLE_EVERY_S - time.monotonic())
                 self._looked.clear()
-                following.cancel()
 
     async def view(self) -> ClusterView:
         """Return the newest view. If it is old, wait for the next sample, but at most `VIEW_WITHIN_S`."""
@@ -177,7 +171,6 @@ class _Sampler:
     def __init__(self, store: kvstore.Client, group: asyncio.TaskGroup) -> None:
         self._store = store
         self._group = group
-        self.entries = Entries(store)
         self._any_node = Probe(lambda: store.status(timeout=_STATUS_TIMEOUT_S))
         self._read = Probe(lambda: store.get(READY_KEY, timeout=_PROBE_TIMEOUT_S))
         self._write = Probe(self._write_nothing)
@@ -218,7 +211,6 @@ class _Sampler:
             alarms=sorted({alarm for one in statuses for alarm in _alarms(one)}),
             stored_bytes=known.size_bytes,
             samples=samples,
-            entries=self.entries.newest(),
             error=error,
         )
 
@@ -238,7 +230,6 @@ class _Sampler:
         """Take the members from a status."""
         if self._known is not None and self._known.cluster_id != status.cluster_id:  # as after a restore
             self._nodes, self._counted = {}, None
-            self.entries.forget()
         self._known = status
         self._nodes = {one.name: self._nodes.get(one.name) or _Node(self._store, one) for one in status.members}
         for member in status.members:

@@ -1,23 +1,19 @@
-"""The page of the cluster, and the page of its keys.
+"""The page of the cluster. If each service has its own cluster, it shows one of them at a time.
 
-These pages read the store themselves, so no service checks the visitor's token for them. They ask the user service for
-the visitor's role. Staff see the nodes. Admins also see keys and values, as far as the access key of this process may
-read them. In the demo, anybody sees the nodes and has the buttons.
+This page asks the nodes itself, so no service checks the visitor's token for it. It asks the user service whether the
+visitor is still staff. It reads no record. In the demo, anybody sees the nodes and has the buttons.
 """
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-import kvstore
 from services.contracts.users import AccountBody
 from services.pages import plots
 from services.pages.backend import Refusal
-from services.pages.cluster import keys
 from services.pages.cluster.controls import ControlRefused, Controls, Sale
 from services.pages.cluster.monitor import ClusterView, Monitor
 from services.pages.rendering import View
@@ -28,7 +24,6 @@ from services.shared.web.tokens import Role
 _SHOWN_S: Final = 60.0
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
 _MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a plot has fewer
-_CONFIRM_WITHIN_S: Final = 1.5  # longer than an election. After that, the store is taken to be down
 
 
 class Election(NamedTuple):
@@ -40,36 +35,40 @@ class Election(NamedTuple):
     within_s: float
 
 
-class ClusterPages:
-    """`controls` are the buttons of the demo, or None."""
+class ClusterPage:
+    """`monitors` has the cluster of `orders`, and that of `users` if it is another one. `controls` are the buttons of
+    the demo, or None. They belong to the cluster of `orders`."""
 
-    def __init__(self, store: kvstore.Client, monitor: Monitor, controls: Controls | None) -> None:
-        self._store = store
-        self._monitor = monitor
+    def __init__(self, monitors: Mapping[str, Monitor], controls: Controls | None) -> None:
+        self._monitors = monitors
         self._controls = controls
-        self._lost_s: list[float] = []  # samples are kept for a minute, and the plot of a sale stays longer
+        self._lost_s: dict[str, list[float]] = {}  # samples are kept for a minute, and the plot of a sale stays longer
 
-    def pages(self) -> list[Page]:
-        who, actions = Who.STAFF, {}
-        if self._controls is not None:
-            who, actions = Who.ANYONE, {"kill": self._kill, "sale": self._start_sale}
-        return [
-            Page("/cluster", self._show, who, actions, self._changes),
-            Page("/cluster/keys", self._show_keys, Who.STAFF),
-        ]
+    def page(self) -> Page:
+        if self._controls is None:
+            return Page("/cluster", self._show, Who.STAFF, changes=self._changes)
+        return Page("/cluster", self._show, Who.ANYONE, {"kill": self._kill, "sale": self._start_sale}, self._changes)
+
+    def _chosen(self, visit: Visit) -> str:
+        """Return the service whose cluster the address names."""
+        return visit.parameter("of") if visit.parameter("of") in self._monitors else "orders"
 
     async def _show(self, visit: Visit) -> View:
         if self._controls is None and not visit.has_asked_role:
             await _confirm_staff(visit)
-        cluster, now_s = await self._monitor.view(), time.time()
-        sale = await self._controls.sale() if self._controls is not None else None
+        chosen = self._chosen(visit)
+        controls = self._controls if chosen == "orders" else None
+        cluster, now_s = await self._monitors[chosen].view(), time.time()
+        sale = await controls.sale() if controls is not None else None
         elections = _elections(cluster)
-        lost_s = self._lost_s = sorted({*self._lost_s, *(one.lost_s for one in elections)})[-_MARKS_MAX:]
+        lost_s = sorted({*self._lost_s.get(chosen, ()), *(one.lost_s for one in elections)})[-_MARKS_MAX:]
+        self._lost_s[chosen] = lost_s
         return View(
             "cluster/overview.html",
             cluster=cluster,
-            has_controls=self._controls is not None,
-            shows_entries=self._controls is not None or visit.confirmed_role is Role.ADMIN,
+            chosen=chosen,
+            has_two=len(self._monitors) > 1,
+            has_controls=controls is not None,
             curves={
                 name: plots.curve(
                     [(one.at_s, getattr(one, name)) for one in cluster.samples], now_s - _SHOWN_S, now_s, lost_s
@@ -83,7 +82,7 @@ class ClusterPages:
 
     async def _changes(self, visit: Visit) -> AsyncGenerator[None, None]:
         while True:
-            await self._monitor.changed()
+            await self._monitors[self._chosen(visit)].changed()
             yield
 
     async def _kill(self, visit: Visit) -> None:
@@ -100,35 +99,16 @@ class ClusterPages:
         except ControlRefused as refused:
             raise Refusal(refused.code, 409) from None
 
-    async def _show_keys(self, visit: Visit) -> View:
-        if (await visit.users.get("/v1/users/me", AccountBody)).role is not Role.ADMIN:
-            raise Refusal("forbidden", 403)
-        given = visit.request.query  # a key may begin or end with a space
-        if given.get("key"):
-            found = await keys.read(self._store, given["key"])
-            if found is None:
-                raise Refusal("not_found", 404)
-            return View("cluster/value.html", found=found)
-        prefix = given.get("prefix", "")
-        page = await keys.browse(self._store, prefix, visit.parameter("q"), given.get("starting_after", ""))
-        return View("cluster/keys.html", page=page, prefix=prefix)
-
 
 async def _confirm_staff(visit: Visit) -> None:
     """Raise `Refusal` if the visitor is no longer staff. If the user service cannot tell, believe the cookie: staff
     need this page most while the store is down."""
-    visit.has_asked_role = True
-    try:
-        async with asyncio.timeout(_CONFIRM_WITHIN_S):
-            visit.confirmed_role = (await visit.users.get("/v1/users/me", AccountBody)).role
-    except TimeoutError:
-        return
-    except Refusal as refusal:
-        if not refusal.is_passing:
-            visit.has_asked_role = False
-            raise
-    if visit.confirmed_role is Role.CUSTOMER:
+    account = (
+        await visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody)) if visit.has_token else None
+    )
+    if account is not None and account.role is Role.CUSTOMER:
         raise Refusal("forbidden", 403)
+    visit.has_asked_role = True
 
 
 def _elections(cluster: ClusterView) -> list[Election]:

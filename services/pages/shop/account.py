@@ -31,7 +31,9 @@ async def _orders(visit: Visit, limit: int, after: str | None) -> paging.Page[Or
 
 
 async def show_orders(visit: Visit) -> View:
-    return View("shop/account_orders.html", page=await _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
+    """Show the user's orders. If the order service is away, the page still leads to the other pages of the account."""
+    page = await visit.optional(visit.orders, _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
+    return View("shop/account_orders.html", page=page)
 
 
 # --- addresses --------------------------------------------------------------------------------------------------------

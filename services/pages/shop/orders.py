@@ -16,6 +16,7 @@ import msgspec
 from aiohttp import web
 
 from services.contracts.addresses import PostalAddress
+from services.contracts.catalogue import ProductBody
 from services.contracts.orders import OrderBody, PaymentBody
 from services.contracts.states import IN_FLIGHT, PaymentState
 from services.contracts.users import AccountBody, AddressBody
@@ -25,12 +26,12 @@ from services.pages.order_view import (
     change_address,
     order_changes,
     order_path,
-    read_parts,
+    read_order,
     request_return,
 )
 from services.pages.rendering import View
 from services.pages.routing import Page, Who, redirect
-from services.pages.shop.cart import products_of, read_cart
+from services.pages.shop.cart import read_cart
 from services.pages.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import N_
 from services.shared.web import paging
@@ -53,28 +54,38 @@ async def saved_addresses(visit: Visit) -> list[AddressBody]:
 
 
 async def show_checkout(visit: Visit) -> View | web.Response:
-    view, addresses, account = await asyncio.gather(
-        read_cart(visit), saved_addresses(visit), visit.users.get("/v1/users/me", AccountBody)
+    """Show the cart with the form for its order. If the user service is away, the customer types the address."""
+    cart, addresses, account = await asyncio.gather(
+        read_cart(visit),
+        visit.optional(visit.users, saved_addresses(visit)),
+        visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody)),
     )
-    if view.cart is None or not view.cart.can_be_ordered:
-        return View("shop/cart.html", view=view) if visit.refusal is not None else redirect("/cart")
-    return View("shop/checkout.html", view=view, addresses=addresses, name=account.name, cards=CARDS)
+    if cart is None or not cart.can_be_ordered:
+        return View("shop/cart.html", cart=cart) if visit.refusal is not None else redirect("/cart")
+    name = account.name if account is not None else ""
+    return View(
+        "shop/checkout.html", cart=cart, addresses=addresses or [], as_choice=_as_choice, name=name, cards=CARDS
+    )
+
+
+def _as_choice(address: PostalAddress) -> str:
+    """Return a saved address as the value of its choice. The form has all of it, so an order needs no user service."""
+    return msgspec.json.encode({name: getattr(address, name) for name in ADDRESS_FIELDS}).decode()
 
 
 async def place_order(visit: Visit) -> str:
     """Order the cart as the customer saw it, and pay."""
     is_new_address = visit.text("address") in ("", "new")
-    if is_new_address:
-        ship_to = visit.address()
-    else:
-        saved = await visit.users.get(f"/v1/users/me/addresses/{visit.name('address')}", PostalAddress)
-        ship_to = msgspec.structs.asdict(saved)
+    try:
+        ship_to = visit.address() if is_new_address else msgspec.json.decode(visit.text("address"), type=dict[str, str])
+    except msgspec.DecodeError:
+        raise Refusal("malformed_request", 400) from None
     body = {
         "cart_id": visit.number("cart_id"),
         "cart_version": visit.number("cart_version"),
         "expected_total": visit.number("total"),
         "expected_currency": visit.text("currency"),
-        "ship_to": {name: ship_to[name] for name in ADDRESS_FIELDS},
+        "ship_to": ship_to,
     }
     reply = await visit.command("/v1/orders", body)
     order = reply.decoded(OrderBody)
@@ -83,9 +94,10 @@ async def place_order(visit: Visit) -> str:
         await visit.command("/v1/carts")
     visit.say(N_("Thank you. Your order is placed."))
     if is_new_address and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
-        try:
-            await visit.users.send("POST", "/v1/users/me/addresses", ship_to)
-        except Refusal:
+        saved = None
+        with suppress(Refusal):
+            saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
+        if saved is None:
             visit.say(N_("Your order is placed, but the address could not be saved in your account."))
     try:
         return await _pay(visit, str(order.id)) if order.total else f"/orders/{order.id}"
@@ -157,12 +169,10 @@ async def come_from_bank(visit: Visit) -> web.Response:
 
 
 async def show_order(visit: Visit) -> View:
-    order, ship_to = await asyncio.gather(
-        visit.orders.get(order_path(visit), OrderBody), visit.orders.find(order_path(visit, "/ship-to"), PostalAddress)
-    )
-    view, products = await asyncio.gather(
-        read_parts(visit, order, ship_to), products_of(visit, [line.sku for line in order.lines[:_PICTURES_MAX]])
-    )
+    view = await read_order(visit)
+    paths = (f"/v1/products/{line.sku}" for line in view.order.lines[:_PICTURES_MAX])
+    found = await asyncio.gather(*(visit.orders.find(path, ProductBody) for path in paths))
+    products = {product.sku: product for product in found if product is not None}
     return View("shop/order.html", view=view, products=products, cards=CARDS)
 
 

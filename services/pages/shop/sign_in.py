@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from aiohttp import web
@@ -10,7 +11,7 @@ from services.contracts.users import AccountBody, SessionBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
-from services.pages.shop.cart import move_guest_cart
+from services.pages.shop.cart import users_cart
 from services.pages.visit import Visit, own_address
 from services.pages.wording import N_
 from services.shared.web.tokens import Role
@@ -35,7 +36,9 @@ async def sign_in(visit: Visit) -> str:
     visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
     visit.take_tokens(granted, Role.CUSTOMER)
     visit.take_tokens(granted, (await visit.users.get("/v1/users/me", AccountBody)).role)
-    await move_guest_cart(visit, lines)
+    visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
+    with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
+        await visit.optional(visit.orders, users_cart(visit))
     return own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
 
 

@@ -37,7 +37,10 @@ async def show_customers(visit: Visit) -> View:
 async def show_customer(visit: Visit) -> View:
     account, orders = await asyncio.gather(
         visit.users.get(_path(visit), AccountForStaffBody),
-        visit.orders.get("/v1/orders", paging.Page[OrderBody], user_id=visit.part("id"), limit=_ORDERS_SHOWN),
+        visit.optional(
+            visit.orders,
+            visit.orders.get("/v1/orders", paging.Page[OrderBody], user_id=visit.part("id"), limit=_ORDERS_SHOWN),
+        ),
     )
     return View("staff/customer.html", account=account, orders=orders, roles=_roles(visit))
 

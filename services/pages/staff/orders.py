@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from services.contracts.orders import NoteBody, OrderBody, StaffOrderBody
+from services.contracts.orders import NoteBody, OrderBody
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
-from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB
 from services.pages.backend import Refusal
 from services.pages.order_view import (
     cancel_order,
     change_address,
     order_changes,
     order_path,
-    read_parts,
+    read_order,
     request_return,
 )
 from services.pages.rendering import View
@@ -23,7 +22,7 @@ from services.pages.routing import Action, Page, Who
 from services.pages.shop.orders import ID
 from services.pages.staff.overview import JOB_ACTIONS, day_of
 from services.pages.visit import Visit
-from services.pages.wording import N_, STATES, WORK_LISTS
+from services.pages.wording import JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
 from services.shared.store.ids import parse_order_number
 from services.shared.web import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
@@ -32,11 +31,22 @@ _ORDERS_SHOWN: Final = 25
 _JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
 
 
+async def _search(visit: Visit, words: str, filters: dict[str, str | None]) -> paging.Page[OrderBody]:
+    """Return a page of orders. `words` is an email, an order's number, a SKU, or empty. Raises `Refusal`."""
+    if "@" in words:  # only the user service knows emails
+        accounts = (await visit.users.get("/v1/users", paging.Page[AccountForStaffBody], email=words)).data
+        if not accounts or filters["user_id"] not in ("", str(accounts[0].id)):
+            return paging.Page([], False, None)
+        found_by = {"user_id": str(accounts[0].id)}
+    else:
+        found_by = {"number" if parse_order_number(words) is not None else "sku": words}
+    return await visit.orders.page("/v1/orders", paging.Page[OrderBody], _ORDERS_SHOWN, **(filters | found_by))
+
+
 async def show_orders(visit: Visit) -> View:
     words, waits_for = visit.parameter("q"), visit.parameter("waits_for")
     first_day, last_day = day_of(visit, "from"), day_of(visit, "to")
     filters = {
-        "email" if "@" in words else "number" if parse_order_number(words) is not None else "sku": words,
         "state": visit.parameter("state"),
         "user_id": visit.parameter("user_id"),
         "placed_from": visit.reader.midnight(first_day) if first_day else None,
@@ -45,9 +55,9 @@ async def show_orders(visit: Visit) -> View:
         **({"needs_attention": "true"} if waits_for == "attention" else {"waits_for": waits_for}),
     }
     try:
-        page = await visit.orders.page("/v1/orders", paging.Page[OrderBody], _ORDERS_SHOWN, **filters)
+        page = await _search(visit, words, filters)
     except Refusal as refusal:
-        if refusal.code != "invalid_parameter":
+        if refusal.code not in ("invalid_parameter", "users_away"):
             raise
         visit.refusal, page = refusal, paging.Page([], False, None)
     text = visit.reader.text
@@ -62,18 +72,17 @@ async def show_orders(visit: Visit) -> View:
 
 
 async def show_order(visit: Visit) -> View:
-    details = await visit.orders.get(order_path(visit, "/details"), StaffOrderBody)
-    order = details.order
-    view, notes, customer, parked, waiting = await asyncio.gather(
-        read_parts(visit, order, details.ship_to, details.attention_codes),
+    view = await read_order(visit, with_details=True)
+    order = view.order
+    notes, customer, parked, waiting = await asyncio.gather(
         visit.orders.get(order_path(visit, "/notes"), list[NoteBody]),
-        visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody),
+        visit.optional(visit.users, visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody)),
         visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody], limit=_JOBS_READ),
         visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_READ),
     )
 
     def is_ours(job: ParkedJobBody | WaitingJobBody) -> bool:
-        return job.kind in (PAYMENT_JOB, REFUND_JOB, EXPIRY_JOB) and job.subject.split("-")[0] == str(order.id)
+        return job.kind in JOBS_OF_ORDERS and job.subject.split("-")[0] == str(order.id)
 
     return View(
         "staff/order.html",

@@ -70,12 +70,14 @@ log = structlog.get_logger("services")
 _HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body_too_large"}
 
 METRICS: Final = web.AppKey("metrics", Metrics)
+NEEDED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
 
 
-def plain_app(store: kvstore.Client, access_log: AccessLog | None = None) -> web.Application:
-    """Make an application for clients that has only the health checks. The caller closes the store and the log."""
+def plain_app(store: kvstore.Client | None, access_log: AccessLog | None = None) -> web.Application:
+    """Make an application for clients that has only the health checks. `store` is the one without which it is not
+    ready, or None. The caller closes the store and the log."""
     app = _framed_app(State(), Metrics(), access_log)
-    app[PROXIES] = Proxies()
+    app[PROXIES], app[NEEDED_STORE] = Proxies(), store
     app.add_routes([web.get("/readyz", Health(store, app[STATE]).answer_stranger)])
     return app
 
@@ -93,7 +95,7 @@ def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None
 
 
 def operators_app(
-    store: kvstore.Client,
+    store: kvstore.Client | None,
     state: State | None = None,
     metrics: Metrics | None = None,
     why_not_ready: Callable[[], str] = lambda: "",
@@ -191,13 +193,15 @@ async def _is_alive(request: web.Request) -> web.Response:
 
 
 class Health:
-    """Whether a process can do its work, for which it needs the store.
+    """Whether a process can do its work, for which it needs its store, if it has one.
 
     A full store concerns all processes at once, and most requests still succeed. If a load balancer then had no process
     left, nobody could even read. So it should ask for `/readyz?exclude=writes`, which is 200 while the process can
     read."""
 
-    def __init__(self, store: kvstore.Client, state: State, why_not_working: Callable[[], str] = lambda: "") -> None:
+    def __init__(
+        self, store: kvstore.Client | None, state: State, why_not_working: Callable[[], str] = lambda: ""
+    ) -> None:
         self._store = store
         self._state = state
         self._why_not_working = why_not_working
@@ -228,6 +232,8 @@ class Health:
         return Problem("shutting_down", "The process has got a signal to stop") if self._state.stopping else None
 
     async def _problem(self, needs_writes: bool) -> Problem | None:
+        if self._store is None:
+            return None
         try:
             await self._store.get(READY_KEY, timeout=READY_TIMEOUT_S)
             status = await self._store.status(timeout=READY_TIMEOUT_S)

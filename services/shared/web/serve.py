@@ -33,7 +33,7 @@ from msgspec import Struct
 import kvstore
 from services.shared.store.clocks import clock_compared
 from services.shared.store.connecting import connect_service
-from services.shared.web.app import METRICS, operators_app
+from services.shared.web.app import METRICS, NEEDED_STORE, operators_app
 from services.shared.web.client_addresses import PROXIES, Proxies
 from services.shared.web.connections import BoundedRunner, raise_descriptor_limit
 from services.shared.web.in_flight import STATE
@@ -159,7 +159,7 @@ async def _serve(build: BuildApp, serving: Serving) -> None:
             async with contextlib.AsyncExitStack() as stack:
                 listen = partial(listening, serving=serving)
                 if serving.metrics_port is not None:
-                    runner = ServiceRunner(operators_app(store, app[STATE], app[METRICS]))
+                    runner = ServiceRunner(operators_app(app[NEEDED_STORE], app[STATE], app[METRICS]))
                     await stack.enter_async_context(listen(runner, serving.metrics_host, serving.metrics_port))
                 await stack.enter_async_context(listen(ServiceRunner(app), serving.host, serving.port))
                 await stop.wait()

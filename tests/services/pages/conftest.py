@@ -14,10 +14,12 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from services.pages import visit
 from services.pages.app import create_app
 from services.pages.visit import Site
 from services.shared.web.tokens import Role
 from services.users.service import create_staff
+from tests.patience import PATIENCE_S
 from tests.services.conftest import attacked, cheap_hashes, store
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.programs import as_program
@@ -62,7 +64,8 @@ class Pages:
 
 
 @pytest.fixture
-async def pages(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Pages]:
+async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pages]:
+    monkeypatch.setattr(visit, "OPTIONAL_WITHIN_S", PATIENCE_S)  # a busy machine must not look like an outage
     async with PaidShop(store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         await paid.shop.stock(paid.staff, "pot", 5, price=4000)

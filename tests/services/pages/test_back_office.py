@@ -78,7 +78,9 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
 
     number = customer.text("h1").split()[-1]
     for search, is_found in {
-        f"q={number.lower()}": True, "q=ada@example.com": True, "q=cup": True, "q=pot": False, "state=expired": False,
+        f"q={number.lower()}": True, "q=ada@example.com": True, "q=eve@example.com": False,
+        "q=ADA@example.com&state=expired": False, "q=ada@example.com&user_id=1": False, "q=cup": True,
+        "q=pot": False, "state=expired": False,
         "from=2001-01-01&to=2999-01-01": True, "to=2001-01-01": False,
     }.items():  # fmt: skip
         assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from services.pages.cluster import entries
 from services.pages.cluster import monitor as monitoring
 from services.pages.cluster.monitor import ClusterView, Monitor
+from services.shared.web.app import READY_KEY
 from tests.cluster.harness import ClusterProcesses
 from tests.kvstore.server.test_access import ALL, SECRET, served
 from tests.patience import PATIENCE_S, until
@@ -22,7 +22,6 @@ from tests.services.helpers.programs import as_program
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "SAMPLE_EVERY_S", 0.02)
-    monkeypatch.setattr(entries, "_ROUND_MIN_S", 0.02)
 
 
 @asynccontextmanager
@@ -55,31 +54,6 @@ async def test_the_probes_go_through_the_log_and_store_nothing(store: kvstore.Cl
         await seen(monitor, lambda view: any(one.writes_per_s for one in view.samples))
 
 
-async def test_entries_are_the_newest_transactions_that_the_key_may_read(store: kvstore.Client) -> None:
-    await store.put(b"orders/order/0", b"")
-    await store.put(b"users/user/0", b"")
-    await store.compact((await store.put(b"users/user/0", b"")).revision)
-    await store.put(b"orders/order/1", b"")
-    async with running(as_program(store, "pages")) as monitor:
-        [old] = (await seen(monitor, lambda view: view.entries)).entries
-        assert (old.at_s, old.changes) == (0, [("put", "orders/order/1")])
-
-        names = [b"users/user/1", *(b"orders/stock/%d" % number for number in range(5))]
-        await store.txn(success=[kvstore.Delete(b"orders/order/1"), *(kvstore.Put(name, b"") for name in names)])
-        new = (await seen(monitor, lambda view: view.entries[0].more == 2)).entries[0]
-        assert new.changes == [
-            ("delete", "orders/order/1"),
-            ("put", "orders/stock/0"),
-            ("put", "orders/stock/1"),
-            ("put", "orders/stock/2"),
-        ]
-        assert new.at_s > 0
-
-        await asyncio.gather(*(store.put(b"orders/order/%d" % number, b"") for number in range(2000)))  # several rounds
-        last = (await store.status()).revision
-        await seen(monitor, lambda view: [one.revision for one in view.entries] == list(range(last, last - 12, -1)))
-
-
 async def test_without_a_viewer_the_store_is_not_asked(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "VIEWED_WITHIN_S", 0.05)
     async with running(as_program(store, "pages")) as monitor:
@@ -96,9 +70,8 @@ async def test_the_monitor_waits_for_its_access_key(tmp_path: Path) -> None:
         running(pages) as monitor,
     ):
         assert not (await seen(monitor, lambda view: view.error == "unauthenticated")).nodes
-        await ops.access_add("pages", read=[b""], secret=SECRET)
-        await ops.put(b"users/user/1", b"")
-        await seen(monitor, lambda view: view.leader and view.entries and not view.error)
+        await ops.access_add("pages", read=[READY_KEY], secret=SECRET)
+        await seen(monitor, lambda view: view.leader and not view.error)
 
 
 async def test_a_hanging_leader_and_a_dead_cluster_are_shown(tmp_path: Path) -> None:

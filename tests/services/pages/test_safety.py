@@ -60,9 +60,6 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
         f"/orders/{order['id']}": [303, 404, 200, 200],
         f"/staff/orders/{order['id']}": [303, 403, 200, 200],
         "/cluster": [303, 403, 200, 200],
-        "/cluster/keys?prefix=stock/cup/": [303, 403, 403, 200],
-        "/cluster/keys?key=stock/cup/on_hand": [303, 403, 403, 200],
-        f"/cluster/keys?key=order-address/{order['id']}": [303, 403, 403, 404],
     }.items():
         for visitor, status in zip(visitors, expected, strict=True):
             for accept in ("text/html", "text/event-stream"):
@@ -72,7 +69,6 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
     _, customer, staff, _ = visitors
     assert not (await customer.open("/")).page.select("a[href^='/staff'], a[href^='/cluster']")
     assert (await staff.open("/cluster")).forms() == set()
-    assert not staff.page.select("#entries")
     forged = {**staff.fields("sign-out"), "do": "kill", "node": "n1"}
     assert (await staff.request("POST", staff.url, data=forged)).status == 400
 
@@ -115,8 +111,8 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
 
 async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
-    paths = ["/", "/products/cup", "/staff", "/staff/orders", "/staff/products", "/staff/customers", "/cluster/keys"]
-    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "key", "prefix", "lang"]
+    paths = ["/", "/products/cup", "/staff", "/staff/orders", "/staff/products", "/staff/customers", "/cluster"]
+    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "of", "lang"]
     for value in ("%00", "%ff%fe", "9999-12-31", "x" * 600, "%0d%0aX:y", "%5Cx"):
         for path in paths:
             url = URL(f"{pages.server.make_url(path)}?{'&'.join(f'{name}={value}' for name in names)}", encoded=True)

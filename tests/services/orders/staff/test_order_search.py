@@ -13,8 +13,7 @@ from services.orders.order.records import Order, OrderLine, order_key, order_sta
 from services.orders.staff.search import SCANNED_MAX
 from services.shared.store.ids import Ids, first_id, order_number, parse_moment, timestamp
 from services.shared.store.records import encode
-from services.users.email_index import find_account
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.services.helpers.shop import Person, Shop, problem
 
 DAY_MS = 24 * 3600 * 1000
 NOON = "2026-03-01T12:00:00Z"
@@ -243,53 +242,23 @@ async def test_invalid_skus(shop: Shop, sku: str) -> None:
 # --- who --------------------------------------------------------------------------------------------------------------
 
 
-async def test_orders_are_found_by_their_customers_email(shop: Shop) -> None:
+async def test_orders_are_found_by_their_customer(shop: Shop) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 9)
-    ada, eve = await shop.register(), await shop.register()
+    ada, eve = await shop.customer(), await shop.customer()
     placed = [await (await shop.order(who, {"cup": 1})).json() for who in (ada, eve, ada)]
     found = Search(shop, staff)
-    of_ada = [placed[2]["id"], placed[0]["id"]]
-    for email in (ada.email, ada.email.upper(), f" {ada.email} "):
-        assert await found(email=email, limit=1) == of_ada
-    assert await found(email=eve.email) == [placed[1]["id"]]
-    assert await found(email="nobody@example.com") == []
+    assert await found(user_id=ada.id, limit=1) == [placed[2]["id"], placed[0]["id"]]
+    assert await found(user_id=eve.id) == [placed[1]["id"]]
     # If there are other conditions, all of them must hold.
-    assert await found(email=ada.email, user_id=ada.id) == of_ada
-    assert await found(email=ada.email, user_id=eve.id) == []
-    assert await found(email=ada.email, number=placed[0]["number"]) == [placed[0]["id"]]
-    assert await found(email=ada.email, number=placed[1]["number"]) == []
-    assert await found(email=ada.email, state="cancelled") == []
-    assert await found(email=ada.email, sku="cup", placed_from=placed[2]["created_at"]) == [
+    assert await found(user_id=ada.id, number=placed[0]["number"]) == [placed[0]["id"]]
+    assert await found(user_id=ada.id, number=placed[1]["number"]) == []
+    assert await found(user_id=ada.id, state="cancelled") == []
+    assert await found(user_id=ada.id, sku="cup", placed_from=placed[2]["created_at"]) == [
         order["id"] for order in placed[::-2] if order["created_at"] >= placed[2]["created_at"]
     ]
-    assert await found(email=ada.email, needs_attention="true") == []
-    for who in (ada, eve):  # even for one's own email: the answer would reveal whose an email is
-        answer = await shop.orders.get("/v1/orders", params={"email": ada.email}, headers=who.headers)
-        await problem(answer, 403, "forbidden")
-
-
-async def test_an_erased_customer_is_not_found_by_email(shop: Shop) -> None:
-    staff = await shop.staff()
-    await shop.stock(staff, "cup", 9)
-    ada = await shop.register()
-    order = await (await shop.order(ada, {"cup": 1})).json()
-    found = Search(shop, staff)
-    assert await found(email=ada.email) == [order["id"]]
-    erased = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.headers)
-    assert erased.status == 200, await erased.text()
-    assert await find_account(shop.store, ada.email) is None
-    assert await found(email=ada.email) == []
-    assert await found(user_id=ada.id) == [order["id"]]
-    # The next owner of the email gets none of these orders.
-    body = {"email": ada.email, "password": PASSWORD, "name": "Ida", "age": 20}
-    assert (await shop.users.post("/v1/users", json=body)).status == 201
-    assert await found(email=ada.email) == []
-
-
-@pytest.mark.parametrize("email", ["ada", "ada@", "@example.com", "ada@example", "a b@example.com", "a@b@example.com"])
-async def test_invalid_emails(shop: Shop, email: str) -> None:
-    await refused(shop, await shop.staff(), f"email={quote(email)}", "/email", "invalid_value")
+    assert await found(user_id=ada.id, needs_attention="true") == []
+    await problem(await shop.orders.get(f"/v1/orders?user_id={ada.id}", headers=eve.headers), 403, "forbidden")
 
 
 async def test_a_cursor_from_elsewhere_leads_to_another_place_of_the_same_list(shop: Shop) -> None:

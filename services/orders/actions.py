@@ -1,0 +1,139 @@
+"""Says which actions an order allows, so that no client has to know its rules.
+
+This module has no rules of its own either. It tries each rule on a draft, and throws the draft away. An action is
+allowed if its rule does not refuse. The work is bounded, because an order has a limited number of parts.
+
+The stock is not read. So a shipment that replaces lost pieces may still be refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Concatenate, ParamSpec, TypeVar
+
+from services.contracts.orders import (
+    ActionBody,
+    CaptureMode,
+    LineItem,
+    OrderAction,
+    OverviewBody,
+    PaymentBody,
+    RefundBody,
+    ReturnBody,
+    ShipmentBody,
+    ShippingHold,
+)
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order import cancellation_rules
+from services.orders.order.bodies import order_of
+from services.orders.order.draft import Draft, FullOrder
+from services.orders.payments import payment_rules, reconciliation_rules
+from services.shared.problems import Problem
+from services.shared.store.records import body_of
+
+Arguments = ParamSpec("Arguments")
+T = TypeVar("T")
+
+
+def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBody:
+    """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
+    trials = _Trials(found, now_ms)
+    owed = tuple(number for number in found.refunds if trials.allows(payment_rules.settle_outside, number, ""))
+    actions = list(_of_customers(trials))
+    if is_staff:
+        actions += [*_with_money(trials), *_with_goods(trials), *_with_parcels(trials)]
+        actions += [ActionBody(OrderAction.SETTLE_OUTSIDE, number) for number in owed]
+    return OverviewBody(
+        order=order_of(found.order),
+        payments=[body_of(PaymentBody, one) for one in found.payments.values()],
+        refunds=[body_of(RefundBody, one) for one in found.refunds.values()],
+        shipments=[body_of(ShipmentBody, one) for one in found.shipments.values()],
+        returns=[body_of(ReturnBody, one) for one in found.returns.values()],
+        actions=actions,
+        shipping_hold=_shipping_hold(Draft(found, now_ms), is_staff=is_staff),
+        owed_refunds=owed,
+    )
+
+
+class _Trials:
+    """Tries rules on an order, each on a new draft."""
+
+    def __init__(self, found: FullOrder, now_ms: int) -> None:
+        self.found = found
+        self._now_ms = now_ms
+
+    def results(
+        self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
+    ) -> list[T]:
+        """Return a list with the result of the rule. It is empty if the rule refuses."""
+        try:
+            return [rule(Draft(self.found, self._now_ms), *arguments, **options)]
+        except Problem:
+            return []
+
+    def allows(
+        self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
+    ) -> bool:
+        return bool(self.results(rule, *arguments, **options))
+
+
+def _of_customers(trials: _Trials) -> Iterator[ActionBody]:
+    if trials.allows(payment_rules.pay, "", CaptureMode.AUTOMATIC):  # no card has an empty token, so it is another one
+        yield ActionBody(OrderAction.PAY)
+    if trials.allows(cancellation_rules.cancel, ""):
+        yield ActionBody(OrderAction.CANCEL)
+    if trials.allows(fulfilment_rules.change_address, b""):
+        yield ActionBody(OrderAction.CHANGE_ADDRESS)
+    returnable = tuple(LineItem(line.sku, line.returnable) for line in trials.found.order.lines if line.returnable)
+    if returnable and trials.allows(fulfilment_rules.request_return, returnable[:1], ""):
+        yield ActionBody(OrderAction.REQUEST_RETURN, lines=returnable)
+
+
+def _with_money(trials: _Trials) -> Iterator[ActionBody]:
+    for attempt in trials.found.payments:
+        for payment in trials.results(payment_rules.capture, attempt):
+            yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
+    for refund in trials.results(payment_rules.refund, None, ""):
+        yield ActionBody(OrderAction.REFUND, amount=refund.amount)
+
+
+def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
+    lines = trials.found.order.lines
+    unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
+    free = tuple(LineItem(line.sku, line.open) for line in lines if line.open and not line.unit_price)
+    for goods in (unshipped, free):
+        if goods and trials.allows(fulfilment_rules.ship, goods, "", ""):
+            yield ActionBody(OrderAction.SHIP, lines=goods)
+            break
+    # After the last refund that an order may have, only a whole line can be cancelled.
+    least = [LineItem(one.sku, quantity) for one in unshipped[:1] for quantity in (1, one.quantity)]
+    if any(trials.allows(cancellation_rules.cancel_lines, (one,), "") for one in least):
+        yield ActionBody(OrderAction.CANCEL_LINES, lines=unshipped)
+
+
+def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
+    for number, shipment in trials.found.shipments.items():
+        goods = shipment.goods
+        if trials.allows(fulfilment_rules.deliver, number):
+            yield ActionBody(OrderAction.DELIVER, number)
+        if trials.allows(fulfilment_rules.lose, number, goods[:1], ""):
+            yield ActionBody(OrderAction.LOSE, number, goods)
+        if trials.allows(fulfilment_rules.take_back, number, (), ""):
+            yield ActionBody(OrderAction.TAKE_BACK, number, goods)
+    for number, one in trials.found.returns.items():
+        if trials.allows(fulfilment_rules.approve_return, number, ""):
+            yield ActionBody(OrderAction.APPROVE_RETURN, number)
+        if trials.allows(fulfilment_rules.reject_return, number, ""):
+            yield ActionBody(OrderAction.REJECT_RETURN, number)
+        if trials.allows(fulfilment_rules.receive_return, number, one.to_come[:1], (), 0, ""):
+            yield ActionBody(OrderAction.RECEIVE_RETURN, number, one.to_come)
+        if trials.allows(fulfilment_rules.close_return, number, ""):
+            yield ActionBody(OrderAction.CLOSE_RETURN, number)
+
+
+def _shipping_hold(draft: Draft, *, is_staff: bool) -> ShippingHold | None:
+    order = draft.order
+    if is_staff and not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):
+        return ShippingHold.MONEY_WENT_BACK
+    has_price = any(line.open and line.unit_price for line in order.lines)
+    return ShippingHold.REFUNDED if has_price and order.refunded and not payment_rules.may_ship_goods(draft) else None
