@@ -94,9 +94,8 @@ def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> 
     for package, below in packages.items():
         layer = layers.get(package or "__init__", 1)
         for name in below:
-            if name not in {"users.email_index", "users.emails"}:
-                lower = layers.get(name.partition(".")[0] or "__init__", 1)
-                assert lower < layer, f"the page does not show {name} below {package}"
+            lower = layers.get(name.partition(".")[0] or "__init__", 1)
+            assert lower < layer, f"the page does not show {name} below {package}"
 
 
 @pytest.mark.parametrize("root", ["kvstore", "services", "bench", "tests"])

@@ -103,11 +103,10 @@ class ClusterPage:
 async def _confirm_staff(visit: Visit) -> None:
     """Raise `Refusal` if the visitor is no longer staff. If the user service cannot tell, believe the cookie: staff
     need this page most while the store is down."""
-    account = (
-        await visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody)) if visit.has_token else None
-    )
-    if account is not None and account.role is Role.CUSTOMER:
-        raise Refusal("forbidden", 403)
+    if visit.has_token:  # otherwise its renewal has just failed
+        account = await visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody))
+        if account is not None and account.role is Role.CUSTOMER:
+            raise Refusal("forbidden", 403)
     visit.has_asked_role = True
 
 

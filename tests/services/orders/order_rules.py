@@ -29,6 +29,7 @@ from services.contracts.jobs import FORGET_CUSTOMER
 from services.contracts.orders import CaptureMode, LineItem
 from services.contracts.states import OrderState
 from services.orders import erasure
+from services.orders.actions import overview_of
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft, FullOrder, full_order, order_ranges
@@ -171,6 +172,14 @@ class OrderRules(RuleBasedStateMachine):
         assert problem.kind.status in (404, 409, 422)
         assert found == self.full_order()  # the rules did not change their arguments
         return False
+
+    @precondition(lambda self: self.shelf.records)
+    @invariant()
+    def the_actions_can_be_told(self) -> None:
+        """Rules are tried in states in which nobody would give their command. They must refuse, and not fail."""
+        found = self.full_order()
+        overview_of(found, self.now_ms, is_staff=True)
+        assert found == self.full_order()
 
     @rule(capture=st.sampled_from(CaptureMode), card=st.sampled_from(["tok", "tok", "another"]))
     def pay(self, capture: CaptureMode, card: str = "tok") -> None:

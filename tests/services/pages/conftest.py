@@ -39,13 +39,13 @@ class Pages:
         self.store, self.paid, self._stack = store, paid, stack
         self._numbers = itertools.count(1)
 
-    async def serve(self, open_controls: Any = None, **settings: Any) -> None:
+    async def serve(self, open_controls: Any = None, store: kvstore.Client | None = None, **settings: Any) -> None:
         """Start another process of the pages. New visitors come to this one."""
         urls = {
             f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
         }
         site = Site(**{"secret": SECRET, "zone": UTC, "is_demo": open_controls is not None, **urls, **settings})
-        app = create_app(as_program(self.store, "pages"), site=site, open_controls=open_controls)
+        app = create_app(store or as_program(self.store, "pages"), site=site, open_controls=open_controls)
         self.server = await self._stack.enter_async_context(TestServer(app))
 
     async def guest(self, **headers: str) -> Visitor:

@@ -1,0 +1,58 @@
+"""An order says which actions it allows, and a guest's goods are priced without a cart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import kvstore
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import Person, Shop, problem
+
+
+async def test_an_order_says_what_each_caller_can_do(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path) as paid:
+        await paid.shop.stock(paid.staff, "cup", 9)
+        await paid.shop.stock(paid.staff, "leaflet", 9, price=0)
+        order = await paid.placed({"cup": 2, "leaflet": 1})
+        path = f"/v1/orders/{order['id']}"
+
+        async def actions(who: Person) -> dict[str, dict[str, Any]]:
+            return {one.pop("name"): one for one in (await paid.get(f"{path}/overview", who))["actions"]}
+
+        assert await actions(paid.buyer) == {"pay": {}, "cancel": {}, "change_address": {}}
+        stranger = await paid.shop.customer()
+        await problem(await paid.shop.orders.get(f"{path}/overview", headers=stranger.headers), 404, "not_found")
+        await paid.paid(order)
+        await paid.becomes(order, payment_status="paid")
+        assert set(await actions(paid.buyer)) == {"cancel", "change_address"}
+        cups, leaflet = {"sku": "cup", "quantity": 2}, {"sku": "leaflet", "quantity": 1}
+        of_staff = await actions(paid.staff)
+        assert (of_staff["ship"], of_staff["refund"]) == ({"lines": [cups, leaflet]}, {"amount": 2500})
+
+        await paid.did(paid.staff, f"{path}/refunds", {"reason": "all of it"})
+        of_staff = await actions(paid.staff)
+        assert (of_staff["ship"], "refund" in of_staff) == ({"lines": [leaflet]}, False)
+        assert (await paid.get(f"{path}/overview"))["shipping_hold"] == "refunded"
+
+
+async def test_anybody_gets_a_quote_and_learns_nothing_of_archived_products(shop: Shop) -> None:
+    staff = await shop.staff()
+    await shop.stock(staff, "cup", 3)
+    await shop.stock(staff, "vase", 3, currency="JPY")
+    secret = {"name": "Not announced yet", "price": 1, "currency": "USD", "is_active": False}
+    await shop.orders.put("/v1/products/new", json=secret, headers=staff.headers)
+
+    async def quote(lines: str) -> Any:
+        return await (await shop.orders.get("/v1/quote", params={"lines": lines})).json()
+
+    good = await quote("cup:1,cup:2")
+    assert (good["total"], good["currency"], good["can_be_ordered"], len(good["lines"])) == (3750, "EUR", True, 1)
+    bad = await quote("new:1,cup:4,vase:1,unknown:1")
+    problems = ["product_unavailable", "insufficient_stock", "mixed_currencies", "product_unavailable"]
+    assert ([line["problem"] for line in bad["lines"]], bad["can_be_ordered"]) == (problems, False)
+    assert bad["lines"][0] == bad["lines"][3] | {"sku": "new", "name": "new"}
+    longest = [f"{number:064}:1000000" for number in range(101)]
+    assert len((await quote(",".join(longest[:100])))["lines"]) == 100
+    for lines in ("", "cup", "cup:0", "cup:-1", "cup:1000001", "cup:1,", "../order:1", ",".join(longest)):
+        await problem(await shop.orders.get("/v1/quote", params={"lines": lines}), 400, "invalid_parameter")

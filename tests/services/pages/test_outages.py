@@ -1,0 +1,147 @@
+"""While one service is dead or hangs, the pages go on with the other one, and say what is away."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+
+import kvstore
+from services.pages import backend, visit
+from tests.patience import PATIENCE_S, until
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+NO_ACCOUNTS, NO_ORDERS = "Accounts are not available", "Products, carts and orders are not available"
+
+
+class Cable:
+    """Stands between the pages and a service. While it is `dead`, it closes each connection. While it `hangs`, it holds
+    the answers back, though the service gets the requests. Otherwise it `works`."""
+
+    def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._port, self._monkeypatch, self._state = port, monkeypatch, "works"
+        self._moves = asyncio.Event()
+        self.held = 0
+        self.tasks: list[asyncio.Task[None]] = []
+        self.set("works")
+
+    def set(self, state: str) -> None:
+        self._state = state
+        self._monkeypatch.setattr(visit, "OPTIONAL_WITHIN_S", 0.05 if state == "hangs" else PATIENCE_S)
+        (self._moves.clear if state == "hangs" else self._moves.set)()
+
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def connect() -> None:
+            answers, requests = await asyncio.open_connection("127.0.0.1", self._port)
+            await asyncio.gather(self._copy(reader, requests, False), self._copy(answers, writer, True))
+
+        self.tasks.append(asyncio.create_task(connect()))
+
+    async def _copy(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, may_hang: bool) -> None:
+        try:
+            with suppress(ConnectionError):
+                while (data := await source.read(65536)) and self._state != "dead":
+                    if may_hang:
+                        self.held += self._state == "hangs"
+                        await self._moves.wait()
+                    target.write(data)
+        finally:
+            target.close()
+
+
+@pytest.fixture
+async def cable(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cable]:
+    made = Cable(getattr(pages.paid.shop, service).port, monkeypatch)
+    async with await asyncio.start_server(made.accept, "127.0.0.1") as server:
+        await pages.serve(**{f"{service}_url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"})
+        yield made
+        for task in made.tasks:
+            task.cancel()
+        await asyncio.gather(*made.tasks, return_exceptions=True)
+
+
+def let_pass(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Set the clock by which the pages judge a token this far ahead."""
+    monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + seconds))
+
+
+@pytest.mark.parametrize(("service", "failure"), [("users", "dead"), ("users", "hangs")])
+async def test_without_users_customers_order_and_staff_ship(
+    pages: Pages, cable: Cable, failure: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    customer, staff = await (await pages.customer()).buy({"pot": 1}), await pages.staff()
+    await (await customer.put_into_cart("pot")).open("/checkout")
+    cable.set(failure)
+    let_pass(monkeypatch, 545)  # the tokens are still good, but each page tries to renew them
+    await customer.submit("order")  # with the saved address
+    assert "12 Bell Yard" in customer.text("#ship-to")
+    await (await customer.put_into_cart("cup")).open("/checkout")
+    assert NO_ACCOUNTS in customer.text("#users-away")
+    await customer.submit("order", ADDRESS)
+    await customer.waits_for("Paid €12.50", "#sums")
+
+    await staff.open(f"/staff{customer.url.path}")
+    assert (NO_ACCOUNTS in staff.text(), "erased" in staff.text()) == (True, False)
+    await staff.submit("ship", {"carrier": "Post", "tracking": "1"})
+    assert (await staff.open("/staff")).status == (await staff.open("/cluster")).status == 200
+
+    let_pass(monkeypatch, 700)  # the tokens have ended
+    assert "A cup" in (await customer.open("/")).text()
+    if failure == "dead":
+        assert (NO_ACCOUNTS in (await customer.open("/cart")).text(), customer.status) == (True, 503)
+    else:  # the user service has replaced the refresh token, and no longer forgives a second use of the old one
+        pages.paid.shop.clock.ahead_s = 60
+    cable.set("works")
+    assert "12 Bell Yard" in (await customer.open("/account/addresses")).text()
+
+
+@pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
+async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, cable: Cable, failure: str) -> None:
+    staff, guest = await pages.staff(), await (await pages.guest()).put_into_cart("cup", 2)
+    cable.set(failure)
+    await guest.open("/register?next=/account")
+    await guest.submit("register", {"name": "Ada", "age": 36, "email": "ada@example.com", "password": PASSWORD})
+    assert NO_ORDERS in guest.text("#orders-away")
+    await (await guest.open("/account/settings")).submit("profile", {"name": "Ada L"})
+    await staff.open("/staff/customers?email=ada@example.com")
+    await staff.open(str(staff.page.select("tbody a")[0]["href"]))
+    assert (staff.text("h1"), NO_ORDERS in staff.text()) == ("Ada L", True)
+    if failure == "dead":
+        assert (NO_ORDERS in (await guest.open("/")).text(), guest.status) == (True, 503)
+        assert (await staff.open("/staff")).page.select("main a[href='/staff/customers']")
+    cable.set("works")
+    assert (await guest.open("/checkout")).text(".summary .total") == "Total €25.00"
+
+
+@pytest.mark.parametrize("service", ["orders"])
+async def test_only_some_visits_wait_for_a_service_that_hangs(
+    pages: Pages, cable: Cable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backend, "_VISITS_MAX", 2)
+    guests = [await pages.guest() for _ in range(3)]
+    cable.set("hangs")
+    waiting = asyncio.gather(*(guest.open("/products/cup") for guest in guests[:2]))
+    await until(lambda: cable.held >= 2)
+    assert NO_ORDERS in (await guests[2].open("/")).text()
+    cable.set("works")
+    assert [guest.status for guest in await waiting] == [200, 200]
+    assert (await guests[2].open("/")).status == 200
+
+
+async def test_each_cluster_is_shown_and_the_pages_need_none(pages: Pages) -> None:
+    nowhere = "kvstore://127.0.0.1:1"
+    await pages.serve(users_endpoints=nowhere)
+    staff = await (await pages.staff()).open("/cluster")
+    await staff.waits_for("All nodes are up", "#health")
+    await staff.open(str(staff.page.select("#clusters a")[1]["href"]))
+    assert "No node answers" in staff.text("#health")
+    async with kvstore.connect(nowhere) as dead:
+        await pages.serve(store=dead)
+        guest = await pages.guest()
+        assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200
