@@ -32,9 +32,11 @@ from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
 from services.shared.customer_keys import beside, keep_unlocked, keys_checked
+from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.web.app import new_app
+from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.logs import AccessLog
@@ -85,6 +87,7 @@ def create_app(
     webhooks = WebhookEndpoints(store, settings.provider)
     api.add(webhooks, tag="Webhooks")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
+    api.add(AuditEndpoints(store, Service.ORDERS, AuditLog(store, Service.ORDERS)), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
     app = new_app(store, api, access_log)
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))

@@ -13,6 +13,7 @@ from typing import Final
 
 import kvstore
 from services.shared.private_files import access_key
+from services.shared.store.audit_log import KEPT_S
 from services.tools.rights import NOT_IN_EVERY_SHOP, RIGHTS, Prefixes, Rights
 
 _OF_EVERY_SHOP: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY_SHOP)
@@ -39,10 +40,7 @@ async def give_access(
         for name in programs or _OF_EVERY_SHOP:
             key, secret = present.get(name), access_key(secrets_in, name) if secrets_in is not None else ""
             if key is None:
-                rights = RIGHTS[name]
-                await store.access_add(
-                    name, read=sorted(rights.read), write=sorted(rights.write), secret=secret, certificate=not secret
-                )
+                await store.access_add(name, secret=secret, certificate=not secret, **RIGHTS[name].as_arguments())
                 proof = (
                     f"its secret is in {secrets_in / name}" if secrets_in else "a certificate with this name proves it"
                 )
@@ -63,13 +61,16 @@ async def _update(store: kvstore.Client, key: kvstore.AccessKey, *, drops_old: b
     needed = RIGHTS[key.name]
     held = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))
     missing, unneeded = _beyond(needed, held), _beyond(held, needed)
+    # The audit log is protected at once, because no version needs to change it.
+    is_open = not needed.append <= set(key.append) or (bool(needed.append) and key.retention_ms < KEPT_S * 1000)
     if drops_old and unneeded:
-        await store.access_change(key.name, read=sorted(needed.read), write=sorted(needed.write), admin=False)
-    elif missing:
-        await store.access_change(
-            key.name, read=sorted(held.read | needed.read), write=sorted(held.write | needed.write)
-        )
+        await store.access_change(key.name, admin=False, **needed.as_arguments())
+    elif missing or (is_open and not key.admin):
+        both = Rights(held.read | needed.read, held.write | needed.write, needed.append | set(key.append))
+        await store.access_change(key.name, **both.as_arguments())
     told = [f"may now {missing}"] if missing else []
+    if is_open and (drops_old or not key.admin):
+        told.append("may now only append to the audit log")
     if unneeded:
         told.append(f"may no longer {unneeded}" if drops_old else f"may still {unneeded}, until you use --drop-old")
     return "; ".join(told) or "has its rights"

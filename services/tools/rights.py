@@ -1,18 +1,18 @@
 """Which records each program of the shop may read and write in the store.
 
 `python -m services access` gives each program an access key with these rights. The tests of the services also run with
-them. So if a program begins to use a kind of record that is missing here, a test fails with `access_denied`.
+them. So if a program uses a record of another service, a test fails with `access_denied`.
 
-A right is a prefix of keys. The right to write alone only allows to put records. To delete them, or to add to a number,
-a program also has to read them.
+A right is a prefix of keys. Each service has one prefix, and may only append to its audit log. The key `ready` is not a
+record: a read of it shows that the store has a quorum.
 
 | access key | is for |
 |---|---|
 | `users` | the user service, and the commands that do a part of its work (`COMMANDS`) |
 | `orders` | the order service |
-| `worker` | workers |
+| `worker` | the workers of the order service |
 | `pages` | the pages in the browser. It reads and writes no record. `/cluster` only asks the nodes for their state |
-| `audit` | `python -m services audit`. It reads what the others read, but no keys |
+| `audit` | `python -m services audit`. It reads the records of both services, and has no master key |
 | `backup` | `kvstore backup`, which reads everything |
 | `seed` | `python -m services seed`. Only a shop for tests needs it |
 | `redis` | `kvstore redis`, if programs use the store as a Redis server. The shop does not |
@@ -21,11 +21,12 @@ a program also has to read them.
 from __future__ import annotations
 
 from collections.abc import Set
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 
 from services.shared.private_files import ADMIN
+from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.owners import Service
 from services.shared.web.app import READY_KEY
 
@@ -33,16 +34,23 @@ Prefixes = Set[bytes]
 
 
 class Rights(Struct, frozen=True):
-    """The prefixes of the records that a program may read, and of those that it may write."""
+    """The prefixes of the records that a program may read, and of those that it may write. Below `append`, it may only
+    create records, and they last for the time of the audit log."""
 
     read: Prefixes
     write: Prefixes
+    append: Prefixes = frozenset()
+
+    def as_arguments(self) -> dict[str, Any]:
+        """Return the arguments of `access_add` and `access_change` that give these rights."""
+        prefixes = {"read": sorted(self.read), "write": sorted(self.write), "append": sorted(self.append)}
+        return {**prefixes, "retention_s": KEPT_S if self.append else 0}
 
 
 def _owner(*services: Service, read: Prefixes = frozenset(), write: Prefixes = frozenset()) -> Rights:
     """Return the rights of a program that works with all records of these services."""
     own = {service.prefix for service in services}
-    return Rights(own | {READY_KEY} | read, own | write)
+    return Rights(own | {READY_KEY} | read, own | write, {log_of(service) for service in services})
 
 
 # What the order service still reads of the user service.
@@ -65,6 +73,11 @@ RIGHTS: Final[dict[str, Rights]] = {
 }
 
 NOT_IN_EVERY_SHOP: Final = frozenset({"seed", "redis"})
+# The programs that use the cluster of a service, if each service has its own.
+PROGRAMS: Final = {
+    Service.USERS: ("users", "pages", "audit", "backup"),
+    Service.ORDERS: ("orders", "worker", "pages", "audit", "backup"),
+}
 COMMANDS: Final = dict.fromkeys(("create-staff", "flash-sale", "rotate-keys", "shoppers"), "users")
 
 

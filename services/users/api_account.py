@@ -16,7 +16,7 @@ from services.shared.web.client_addresses import origin_of
 from services.shared.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
 from services.shared.web.etags import check_match, etag, tagged_response
 from services.shared.web.paging import Page, PageQuery
-from services.users.audit_log import ActivityBody
+from services.users.audit_log import ActivityBody, read_activity
 from services.users.bodies import (
     AcceptedBody,
     EmailInput,
@@ -143,7 +143,7 @@ class MyAccountApi:
 
         Sign-ins, changes, and actions of staff, newest first. Entries are kept for 180 days.
         """
-        return json_response(encode(await self._log.activity(query, call.caller.user_id)))
+        return json_response(encode(await read_activity(self._log, query, call.caller.user_id)))
 
     @get("/v1/users/me/export", {200: ExportBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def export_self(self, call: Call) -> web.Response:

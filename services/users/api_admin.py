@@ -12,7 +12,6 @@ from services.shared.web.endpoints import Access, Call, delete, get, put
 from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page
 from services.users.administration import UsersQuery
-from services.users.audit_log import AuditEntryBody, AuditQuery
 from services.users.bodies import BlockInput, EndedBody, RoleInput
 from services.users.credentials import no_account
 from services.users.records import User, encode
@@ -24,7 +23,6 @@ class AdminApi:
         self._accounts = service.accounts
         self._administration = service.administration
         self._audit = service.audit
-        self._log = service.log
 
     @get("/v1/users", {200: Page[AccountForStaffBody]}, access=Access.STAFF)
     async def list_users(self, call: Call, query: UsersQuery) -> web.Response:
@@ -80,18 +78,6 @@ class AdminApi:
     async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
         """End all sessions of a user"""
         return json_response(encode(EndedBody(await self._administration.end_sessions(id, call.staff))))
-
-    @get("/v1/audit", {200: Page[AuditEntryBody]}, access=Access.ADMIN)
-    async def read_audit(self, call: Call, query: AuditQuery) -> web.Response:
-        """Read the audit log
-
-        Newest first. Entries are kept for 180 days. A page may have fewer entries than `limit`, or none, though more
-        follow. Continue while there is a `next_cursor`.
-        """
-        page = await self._log.page(query)
-        shown = {entry.subject for entry in page.data if entry.subject is not None}
-        await self._audit.record_view(call.staff, *sorted(query.customers | shown))
-        return json_response(encode(page))
 
 
 def _answer(user: User) -> web.Response:

@@ -18,6 +18,7 @@ from services.shared.customer_keys import beside, keys_checked
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.web.app import new_app
+from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
@@ -57,6 +58,7 @@ def create_app(
     api.add(SessionsApi(service), tag="Sessions")
     api.add(RecoveryApi(service), tag="Recovery by mail")
     api.add(AdminApi(service), tag="Administration")
+    api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     app = new_app(store, api, access_log)
 

@@ -4,8 +4,8 @@ Erasure
 1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). So all that was encrypted with
    it is unreadable at once, also where a copy is left. The transaction also deletes the account, its index entries,
    sessions, addresses and mailed tokens. It creates `users/erased-user/{id}`, so that the id is never used again.
-2. A durable job removes network addresses and user agents from the account's entries in the audit log. Entries about
-   the work of staff stay, because they name the person by id only.
+2. A durable job deletes the network addresses and user agents that lie beside the account's entries in the audit log.
+   The entries stay, because they name the person by id only.
 3. Orders stay. As soon as no access token of the account is valid any more, another job removes the person's data from
    them. An unfinished order keeps its delivery address until it has arrived or ended, but at most for
    `Retention.orders_s`.
@@ -13,7 +13,7 @@ Erasure
 After a restore, the accounts that were erased since the backup are erased again: see `erased_list.py`.
 
 Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
-four hours. If the mailer fails, the notice about a changed email keeps the former email for half an hour.
+four hours. If the mailer fails, a former email stays for up to two hours, but nobody can decrypt it.
 
 Deleted data stays in the store's history and log until these are compacted, and in old backups. The
 deployment says how long that takes (`Retention`). The answer to an erasure has the date by which all copies are gone,
@@ -25,23 +25,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 import kvstore
 from services.contracts.jobs import FORGET_CUSTOMER
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, activity_of, entries_of, outline_entry
+from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, activity_of, name_of, origins_of
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
-from services.shared.store.records import body_of, read_keys, write
+from services.shared.store.records import body_of, write
 from services.shared.store.sessions import sessions_of
+from services.shared.web.audit_api import AuditPages
+from services.shared.web.paging import PageQuery
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
-from services.users.audit_log import OPERATOR, Action, ActivityBody, AuditPages, activity_body
+from services.users.audit_log import OPERATOR, Action, ActivityBody, read_activity
 from services.users.credentials import Credentials, no_account, read_user, wrong_password
 from services.users.email_index import email_key, remove_email
 from services.users.emails import normalise_email
@@ -179,17 +180,15 @@ class Erasure:
         )
 
     async def _activity(self, user_id: int) -> tuple[list[ActivityBody], bool]:
-        prefix = activity_of(Service.USERS, user_id)
-        names: list[bytes] = []
-        async for record in self._store.scan(prefix=prefix, keys_only=True):
-            names.append(record.key[len(prefix) :])
-            if len(names) > ACTIVITY_MAX:
-                break
         entries: list[ActivityBody] = []
-        for start in range(0, min(len(names), ACTIVITY_MAX), _BATCH):
-            batch = await self._log.entries(names[start : start + _BATCH])
-            entries += [activity_body(entry, user_id) for entry in batch]
-        return entries, len(names) <= ACTIVITY_MAX
+        cursor: str | None = None
+        for _ in range(ACTIVITY_MAX // _BATCH):
+            page = await read_activity(self._log, PageQuery(limit=_BATCH, starting_after=cursor), user_id)
+            entries += page.data
+            cursor = page.next_cursor
+            if cursor is None:
+                break
+        return entries, cursor is None
 
     async def erase(self, user_id: int, password: str, origin: Origin) -> ErasedUser:
         """Erase an account. Raises `Problem`: `wrong_password`, `sign_in_throttled`, `admin_account`, `not_found`."""
@@ -255,36 +254,21 @@ class Erasure:
         return erased
 
     async def forget_activity(self, run: JobRun) -> None:
-        """Remove the user's traces from the audit log. This handles the durable job after an erasure, and may run
-        twice."""
+        """Delete the user's network addresses and user agents from beside the audit log. This handles the durable job
+        after an erasure, and may run twice."""
         user_id = int(run.job.arguments["user"])
-        prefix = activity_of(Service.USERS, user_id)
-        while True:
-            found = await self._store.range(prefix=prefix, keys_only=True, limit=_BATCH)
-            if not found.records:
-                break
-            await self._forget([record.key[len(prefix) :] for record in found.records], user_id)
+        index, origins = activity_of(Service.USERS, user_id), origins_of(Service.USERS)
+        start, end = index, kvstore.prefix_end(index)
+        while records := (await self._store.range(start, end, keys_only=True, limit=_BATCH)).records:
+            entries = await self._log.entries([record.key[len(index) :] for record in records])
+            own = [entry for entry in entries if entry is not None and not _is_work_of_staff(entry, user_id)]
+            await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own])
+            start = records[-1].key + b"\0"
         await run.finish()
-
-    async def _forget(self, names: list[bytes], user_id: int) -> None:
-        compare: list[kvstore.Compare] = []
-        success: list[kvstore.Operation] = [
-            kvstore.Delete(activity_of(Service.USERS, user_id) + name) for name in names
-        ]
-        for record in filter(None, await read_keys(self._store, (entries_of(Service.USERS) + name for name in names))):
-            entry = outline_entry(record.value)
-            if _is_work_of_staff(entry, user_id):
-                continue
-            # A lease may delete the entry meanwhile. Then the compare fails, and the next round does without this
-            # entry.
-            compare.append(kvstore.unchanged(record.key, record.mod_revision))
-            forgotten = encode(msgspec.structs.replace(entry, address="", user_agent="", details={}))
-            success.append(kvstore.Put(record.key, forgotten, lease=record.lease))
-        await self._store.txn(compare=compare, success=success)
 
 
 def _is_work_of_staff(entry: AuditEntry, user_id: int) -> bool:
-    """Return whether staff did it, or the user did it to somebody else's account. Such an entry stays as it is."""
+    """Return whether staff did it, or the user did it to somebody else's account. Such an entry keeps its origin."""
     return entry.actor not in (0, user_id) or entry.subject != user_id
 
 

@@ -4,6 +4,9 @@ A job only names the kind of mail and the user. The worker draws the token, and 
 sends the mail. So no record contains a token. If a worker dies or the mailer fails, the mail is sent again with a new
 token. The first token stays valid, because the first mail may have arrived.
 
+A job never names an address. The mail goes to the account's email. There are two exceptions, and the account's own
+records have their addresses: the new email that is to be confirmed, and the former one, which gets a notice.
+
 If the account was secured since somebody asked for a token (`sessions.py`), no token is mailed.
 
 Asking for a mail does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
@@ -41,6 +44,7 @@ from services.users.records import (
     MailedToken,
     User,
     email_change_key,
+    former_email_key,
     mailed_key,
     secret_hash,
     secured_key,
@@ -92,16 +96,28 @@ _TEXTS: Final = {
 }
 
 
-def mail_job(purpose: str, user_id: int, to: str = "", secured: int = 0) -> kvstore.Put:
-    """Return the write of a job that sends a mail. Give `to` only if the mail goes to the account's former address,
-    encrypted by `PersonalData.seal_text`. If the mail has a token, give the present revision of `secured/{user}`."""
-    subject = f"{purpose}/{user_id}/{secrets.token_hex(8)}"
-    return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, to=to, secured=secured)
+def mail_job(purpose: str, user_id: int, secured: int = 0, mail_id: str = "") -> kvstore.Put:
+    """Return the write of a job that sends a mail. If the mail has a token, give the present revision of
+    `secured/{user}`."""
+    subject = f"{purpose}/{user_id}/{mail_id or secrets.token_hex(8)}"
+    return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
 
 
-def ask_for_mail(txn: kvstore.Transaction, purpose: str, user_id: int, to: str = "", secured: int = 0) -> None:
+def ask_for_mail(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
     """Write within `txn` a job that sends a mail: see `mail_job`."""
-    write(txn, [mail_job(purpose, user_id, to, secured)])
+    write(txn, [mail_job(purpose, user_id, secured)])
+
+
+def notice_to_former_email(user_id: int, former: bytes, lease: int) -> list[kvstore.Put]:
+    """Return the writes that tell an account's former email of the change. `former` is an encoded `EmailChange` with
+    that email. Each notice has its own record. Otherwise a thief could prevent it with a second change."""
+    mail_id = secrets.token_hex(8)
+    kept = kvstore.Put(former_email_key(user_id, mail_id), former, lease=lease)
+    return [kept, mail_job(NOTICE_EMAIL, user_id, mail_id=mail_id)]
+
+
+def _former_key(job: Job) -> bytes:
+    return former_email_key(int(job.arguments["user"]), job.subject.rpartition("/")[2])
 
 
 def split_token(token: str) -> tuple[str, str]:
@@ -133,7 +149,7 @@ class Mailing:
             except Exception as error:  # the deployment's own code may raise anything
                 log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, exc_info=error)
                 raise Again("mailer_failed") from None
-        await run.finish()
+        await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
 
     async def _may_send(self, mail: Mail) -> bool:
         """Count a notice, and return whether the mailbox may still get it."""
@@ -158,13 +174,12 @@ class Mailing:
         user = await personal.decode(User, record.value) if record is not None else None
         if user is None or not user.email or (user.is_blocked and purpose == RESET):
             return None
-        to = await personal.open_text(job.arguments["to"])
-        token, to = "", to or user.email
-        if purpose == CONFIRM_EMAIL:
-            waiting = await self._store.get(email_change_key(user_id))
-            if waiting is None:
+        token, to = "", user.email
+        if purpose in (CONFIRM_EMAIL, NOTICE_EMAIL):
+            other = await self._store.get(email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_key(job))
+            if other is None:
                 return None
-            to = (await personal.decode(EmailChange, waiting.value)).email
+            to = (await personal.decode(EmailChange, other.value)).email
         address = email_or_none(to)
         if address is None:
             # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.

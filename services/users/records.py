@@ -11,6 +11,7 @@
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
 | `mailed/{user}/{hash}` | `MailedToken`: the purpose of a mailed token | when used; within two hours |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; within two hours |
+| `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; within two hours |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
 | `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
@@ -191,6 +192,10 @@ def mailed_key(user_id: int, token_hash: str) -> bytes:
 
 def email_change_key(user_id: int) -> bytes:
     return b"users/email-change/%d" % user_id
+
+
+def former_email_key(user_id: int, mail_id: str) -> bytes:
+    return b"users/former-email/%d/%b" % (user_id, mail_id.encode())
 
 
 def secured_key(user_id: int) -> bytes:

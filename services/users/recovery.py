@@ -42,11 +42,11 @@ from services.users.email_index import email_key, find_account, owner_of, remove
 from services.users.emails import checked_email, index_name, mailbox_of, normalise_email
 from services.users.mail_jobs import (
     CONFIRM_EMAIL,
-    NOTICE_EMAIL,
     RESET,
     TOKEN_TTL_S,
     ask_for_mail,
     mail_job,
+    notice_to_former_email,
     split_token,
 )
 from services.users.passwords import Passwords, check_password
@@ -178,7 +178,8 @@ class Recovery:
             await write_user(
                 self._store, txn, msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False)
             )
-            ask_for_mail(txn, NOTICE_EMAIL, user_id, to=await personal.seal_text(user.email, user_id))
+            former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
+            write(txn, notice_to_former_email(user_id, former, await self._lease.take()))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
             return await self._sessions.secure(txn, user_id, caller.session_id)
 

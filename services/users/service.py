@@ -13,6 +13,7 @@ from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import write
+from services.shared.web.audit_api import AuditPages
 from services.shared.web.limits import Allowance
 from services.shared.web.signing_keys import SigningKeys, rotate
 from services.shared.web.tokens import Role, Tokens
@@ -20,7 +21,7 @@ from services.shared.work.worker import Worker
 from services.users.accounts import Accounts
 from services.users.address_list import PostalAddresses
 from services.users.administration import Administration
-from services.users.audit_log import OPERATOR, Action, AuditPages
+from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import Credentials
 from services.users.erasure import FORGET_KIND, Erasure, Retention
 from services.users.mail_jobs import KIND, Mailing
@@ -52,7 +53,7 @@ class UserService:
         clock_ms = settings.clock_ms
         self.tokens = tokens
         self.passwords = passwords
-        self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store)
+        self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store, Service.USERS)
         throttle = Throttle(store, clock_ms)
         self.sessions = Sessions(store, tokens, self.audit, clock_ms)
         credentials = Credentials(store, passwords, throttle, self.audit)

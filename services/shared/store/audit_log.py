@@ -3,11 +3,18 @@
 The transaction that makes a change also writes the entry about it. So every change has exactly one entry. An event that
 changes nothing else, such as a wrong password, has a transaction of its own.
 
-| key | holds |
+Each service has its own log, and serves it (`services/shared/web/audit_api.py`).
+
+| key, after the service's prefix | holds |
 |---|---|
-| `audit/{inverted time}/{id}` | `AuditEntry` |
-| `activity/{user}/{inverted time}/{id}` | nothing: the events of an account, for its owner |
-| `audit-about/{thing}/{inverted time}/{id}` | nothing: the work of staff, by each thing that it is about |
+| `audit/entry/{inverted time}/{id}` | `AuditEntry` |
+| `audit/account/{user}/{inverted time}/{id}` | nothing: the events of an account, for its owner |
+| `audit/about/{thing}/{inverted time}/{id}` | nothing: the work of staff, by each thing that it is about |
+| `audit-origin/{inverted time}/{id}` | `EntryOrigin`: the personal data of an entry |
+
+**Nobody removes an entry.** Below `audit/`, the access keys of a service may only create records
+(`services/tools/rights.py`). Old entries expire with a lease. The store takes a lease there only if it lasts for
+`KEPT_S`, and these keys cannot revoke it.
 
 **The work of staff.** Each command of an account with the role staff or admin has an entry. `idempotency.py` writes it,
 so endpoints do nothing for that. Also the orders that staff place for themselves have one: somebody who sets a price to
@@ -19,33 +26,40 @@ An entry of this kind is found by the things that it is about: `staff/7` did it,
 
 **Personal data.** Entries name users by id only. They have numbers, states, and the texts of products, and no text that
 somebody typed about a customer. So the entries about the work of staff stay complete when a customer is erased. The
-network address and the user agent are encrypted: with the key of the user who acted on the own account, otherwise with
-the shop's key (`personal_data.py`).
+network address and the user agent lie apart, where erasure can delete them. They are encrypted: with the key of the
+user who acted on the own account, otherwise with the service's key (`personal_data.py`). The entry has a hash of that
+record, so nobody can put another address in its place.
 
-An entry is kept for `KEPT_S`. It has at most some kilobytes, because texts are cut at `TEXT_CHARS_MAX`.
+An entry is kept for `KEPT_S`, and at most two days longer. It has at most some kilobytes, because texts are cut at
+`TEXT_CHARS_MAX`.
 """
 
 from __future__ import annotations
 
+import hashlib
 import secrets
+import time
 from collections.abc import Callable, Collection
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 import kvstore
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.sealing import Personal, outline
+from services.shared.store.records import encode
+from services.shared.store.sealing import Personal
 from services.shared.store.sessions import session_ended, session_key
 
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
 TEXT_CHARS_MAX: Final = 200  # enough to recognise a text
 _LEASE_FILLS_S: Final = 24 * 3600.0
+LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999
 
+_UserId = Annotated[int, Meta(ge=0, le=ID_MAX)]
 Fields = dict[str, Any]
 
 
@@ -59,20 +73,30 @@ class Origin(Struct, frozen=True):
 
 class AuditEntry(Struct, frozen=True, tag_field="v", tag=1, omit_defaults=True):
     """User `actor` did something. `subject` is the user whom it is about, or 0. For the work of staff, `target` names
-    the thing in the request's path, and `before` and `after` have the fields that changed."""
+    the thing in the request's path, and `before` and `after` have the fields that changed. `origin_hash` is the
+    `hash_of` its stored `EntryOrigin`."""
 
     id: str
-    at_ms: int
+    at_ms: Annotated[int, Meta(ge=0, le=LAST_MS)]
     action: str
-    actor: int
-    subject: int
-    address: Personal[str]
-    user_agent: Personal[str]
+    actor: _UserId
+    subject: _UserId
     request_id: str
     details: dict[str, str] = {}
     target: str = ""
     before: Fields = {}
     after: Fields = {}
+    origin_hash: str = ""
+
+
+class EntryOrigin(Struct, frozen=True, tag_field="v", tag=1):
+    """Where the request of an entry came from."""
+
+    address: Personal[str]
+    user_agent: Personal[str]
+
+
+decode_entry: Final = msgspec.json.Decoder(AuditEntry).decode
 
 
 class StaffRequest(Struct, frozen=True):
@@ -136,14 +160,15 @@ def _shortened(value: Any) -> Any:
 
 
 class AuditLog:
-    """Writes the audit log. `services/users/audit_log.py` reads it."""
+    """Writes the audit log of a service."""
 
     def __init__(self, store: kvstore.Client, service: Service, clock_ms: Callable[[], int] = now_ms) -> None:
         self._store = store
         self._service = service
         self._personal = personal_data(store, service)
         self._clock_ms = clock_ms
-        self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S)
+        # The store refuses a lease that has got too short. So its age must also grow while this machine sleeps.
+        self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S, time.time)
 
     async def puts(
         self,
@@ -162,10 +187,9 @@ class AuditLog:
         entry = self._entry(action, origin, actor, subject, target, details=details or {})
         # Without an actor, the entry is indexed under its subject only. An unknown account costs as many writes.
         users = sorted({subject, actor or subject})
-        keys = [activity_of(self._service, user_id) + _place(entry.at_ms, entry.id) for user_id in users]
-        return await self._puts(
-            entry, owner_of(entry), keys + (_about_keys(self._service, entry, (subject,)) if target else [])
-        )
+        indexes = [activity_of(self._service, user_id) for user_id in users]
+        indexes += _about_all(self._service, entry, (subject,)) if target else []
+        return await self._puts(entry, origin, subject if actor == subject else SHOP, indexes)
 
     async def puts_by(self, staff: StaffRequest, change: Change = NO_CHANGE, made: str = "") -> list[kvstore.Put]:
         """Return the writes of an entry about the work of staff, for the transaction that makes the change. The same
@@ -175,7 +199,7 @@ class AuditLog:
         entry = self._entry(
             staff.action, staff.origin, staff.user_id, subject, target, before=change.before, after=change.after
         )
-        return await self._puts(entry, SHOP, _about_keys(self._service, entry, change.customers))
+        return await self._puts(entry, staff.origin, SHOP, _about_all(self._service, entry, change.customers))
 
     async def append(self, action: str, origin: Origin, subject: int, *, actor: int | None = None) -> None:
         """Write an entry about an account in a transaction of its own."""
@@ -189,60 +213,53 @@ class AuditLog:
             raise session_ended()
 
     def _entry(self, action: str, origin: Origin, actor: int, subject: int, target: str, **more: Any) -> AuditEntry:
-        return AuditEntry(
-            id=secrets.token_hex(8),
-            at_ms=self._clock_ms(),
-            action=action,
-            actor=actor,
-            subject=subject,
-            target=target,
-            **msgspec.structs.asdict(origin),
-            **more,
-        )
+        entry_id = secrets.token_hex(8)
+        return AuditEntry(entry_id, self._clock_ms(), action, actor, subject, origin.request_id, target=target, **more)
 
-    async def _puts(self, entry: AuditEntry, owner: int, index_keys: list[bytes]) -> list[kvstore.Put]:
-        """Return the writes of an entry. `owner` is the user whose key encrypts the network address, or `SHOP`."""
-        lease = await self._lease.take(1 + len(index_keys))
+    async def _puts(self, entry: AuditEntry, origin: Origin, owner: int, indexes: list[bytes]) -> list[kvstore.Put]:
+        """Return the writes of an entry. `owner` is the user whose key encrypts the network address, or `SHOP`.
+        `indexes` are the prefixes of the indexes that list the entry."""
+        sealed = await self._personal.encode(EntryOrigin(origin.address, origin.user_agent), owner)
+        value = encode(msgspec.structs.replace(entry, origin_hash=hash_of(sealed)))
+        name, lease = name_of(entry), await self._lease.take(2 + len(indexes))
         return [
-            kvstore.Put(
-                audit_key(self._service, entry.at_ms, entry.id), await self._personal.encode(entry, owner), lease=lease
-            ),
-            *(kvstore.Put(key, b"", lease=lease) for key in index_keys),
+            kvstore.Put(entries_of(self._service) + name, value, lease=lease),
+            kvstore.Put(origins_of(self._service) + name, sealed, lease=lease),
+            *(kvstore.Put(index + name, b"", lease=lease) for index in indexes),
         ]
 
 
-def owner_of(entry: AuditEntry) -> int:
-    """Return whose key encrypts the network address in an entry."""
-    return entry.subject if entry.actor == entry.subject else SHOP
+def hash_of(stored_origin: bytes) -> str:
+    """Return a hash of an encrypted `EntryOrigin`. It tells nothing about the address."""
+    return hashlib.blake2b(stored_origin, digest_size=16).hexdigest()
 
 
-def outline_entry(value: bytes) -> AuditEntry:
-    """Return an entry. If its network address and user agent are encrypted, they are blank."""
-    return outline(AuditEntry, value)
+def log_of(service: Service) -> bytes:
+    """Return the prefix of the entries and their indexes. The keys of a service may only append there."""
+    return service.prefix + b"audit/"
 
 
 def entries_of(service: Service) -> bytes:
-    """Return the prefix of the keys of the entries."""
-    return service.prefix + b"audit/entry/"
+    return log_of(service) + b"entry/"
 
 
-def audit_key(service: Service, at_ms: int, entry_id: str) -> bytes:
-    return entries_of(service) + _place(at_ms, entry_id)
+def origins_of(service: Service) -> bytes:
+    return service.prefix + b"audit-origin/"
 
 
 def activity_of(service: Service, user_id: int) -> bytes:
     """Return the prefix of the index of an account's events."""
-    return b"%baudit/account/%d/" % (service.prefix, user_id)
+    return b"%baccount/%d/" % (log_of(service), user_id)
 
 
 def about(service: Service, thing: str) -> bytes:
     """Return the prefix of the index of staff's work about a thing, such as `orders/12`."""
-    return f"{service}/audit/about/{thing}/".encode()
+    return b"%babout/%b/" % (log_of(service), thing.encode())
 
 
-def _about_keys(service: Service, entry: AuditEntry, customers: tuple[int, ...]) -> list[bytes]:
+def _about_all(service: Service, entry: AuditEntry, customers: tuple[int, ...]) -> list[bytes]:
     things = {f"staff/{entry.actor}", entry.target, *(f"users/{user_id}" for user_id in customers)} - {""}
-    return [about(service, thing) + _place(entry.at_ms, entry.id) for thing in sorted(things)]
+    return [about(service, thing) for thing in sorted(things)]
 
 
 def after_moment(at_ms: int) -> bytes:
@@ -250,6 +267,6 @@ def after_moment(at_ms: int) -> bytes:
     return b"%016d0" % (ID_MAX - at_ms)  # in the keys, a slash follows the time, and 0 comes after it
 
 
-def _place(at_ms: int, entry_id: str) -> bytes:
-    """Return the part of a key that all indexes share: the newest entry comes first."""
-    return b"%016d/%b" % (ID_MAX - at_ms, entry_id.encode())
+def name_of(entry: AuditEntry) -> bytes:
+    """Return the part of a key that an entry, its origin and all indexes share. The newest entry comes first."""
+    return b"%016d/%b" % (ID_MAX - entry.at_ms, entry.id.encode())

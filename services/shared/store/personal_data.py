@@ -36,7 +36,6 @@ meanwhile. Each read of a customer's key tells a running process whether they ar
 from __future__ import annotations
 
 import asyncio
-import base64
 import hmac
 import secrets
 import time
@@ -58,7 +57,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import open_master_key
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, record_of
-from services.shared.store.sealing import KEY_BYTES, DataKey, R, Sealed, is_blank, seal, sealed_part, unseal
+from services.shared.store.sealing import KEY_BYTES, DataKey, R, is_blank, seal, sealed_part, unseal
 
 SHOP: Final = 0
 POLL_EVERY_S: Final = 60.0
@@ -68,7 +67,6 @@ _LOCKED: Final = (
     "The store was restored from a backup. The user service has to erase some accounts again before anybody can use "
     "theirs. Try again in a minute"
 )
-_SEALED_TEXT: Final = "sealed "
 _HIDDEN: Final = "hidden-"
 _PSEUDONYM_BYTES: Final = 16
 # Each attempt fails only if another process makes the same key at this moment.
@@ -191,28 +189,15 @@ class PersonalData:
         keys = [known[part.owner] if part is not None else None for part in parts]
         return [unseal(kind, *one) for one in zip(values, parts, keys, strict=True)]
 
-    async def seal_text(self, text: str, owner: int) -> str:
-        """Return a text that is encrypted for `owner`, for a place outside of records."""
-        keys = await self._shop_keys()
-        key = await self._key(keys, owner)
-        sealed = Sealed(owner, key.encrypt(text.encode()) if key is not None else b"")
-        return _SEALED_TEXT + base64.b64encode(encode(sealed)).decode()
-
-    async def open_text(self, text: str) -> str:
-        """Return the text that was given to `seal_text`, or an empty one if its owner was erased."""
-        if not text.startswith(_SEALED_TEXT):
-            return text
-        sealed = msgspec.json.decode(base64.b64decode(text.removeprefix(_SEALED_TEXT)), type=Sealed)
-        key = (await self._load({sealed.owner}))[sealed.owner]
-        return key.decrypt(sealed.data).decode() if key is not None and sealed.data else ""
-
     async def seal_json(self, body: bytes) -> bytes:
-        """Return an object in JSON as a text in JSON, encrypted with the shop's key."""
-        return encode(await self.seal_text(body.decode(), SHOP))
+        """Return an object in JSON as a text in JSON, encrypted with the service's key."""
+        return encode((await self._shop_keys()).shop.encrypt(body))
 
     async def open_json(self, body: bytes) -> bytes:
-        """Return the object that was given to `seal_json`."""
-        return (await self.open_text(msgspec.json.decode(body, type=str))).encode() if body[:1] == b'"' else body
+        """Return the object that was given to `seal_json`. An object that is not encrypted is returned as it is."""
+        if body[:1] != b'"':
+            return body
+        return (await self._shop_keys()).shop.decrypt(msgspec.json.decode(body, type=bytes))
 
     async def pseudonym(self, text: str) -> str:
         """Return a name for a text that nobody can turn back without the shop's keys."""

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct
 
 from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
-from services.shared.store.audit_log import AuditEntry, entries_of
+from services.shared.store.audit_log import EntryOrigin, origins_of
 from services.shared.store.owners import Service
 from services.shared.store.sealing import is_clear
 from services.tools.audit.findings import declare
@@ -27,9 +27,10 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     b"users/known-address/": KnownAddresses,
     b"users/mailed/": MailedToken,
     b"users/email-change/": EmailChange,
+    b"users/former-email/": EmailChange,
     ADDRESSES: ShipTo,
     NOTES: Note,
-    **dict.fromkeys(map(entries_of, Service), AuditEntry),
+    **dict.fromkeys(map(origins_of, Service), EntryOrigin),
 }
 _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import kvstore
 from services.orders.catalogue.records import decode_product
-from services.shared.store.audit_log import KEPT_S, entries_of, outline_entry
+from services.shared.store.audit_log import KEPT_S, decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.tools.audit.findings import declare
@@ -69,7 +69,7 @@ async def check_recorded_changes(view: View) -> int:
         # Nearly all entries are about something else. So do not decode them.
         if not any(mark in record.value for mark in _MARKS):
             continue
-        entry = view.decode(outline_entry, record)
+        entry = view.decode(decode_entry, record)
         if entry is None:
             continue
         is_old = entry.at_ms < oldest_ms

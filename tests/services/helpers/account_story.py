@@ -12,7 +12,14 @@ from argon2 import PasswordHasher
 
 import kvstore
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, entries_of
+from services.shared.store.audit_log import (
+    AuditLog,
+    EntryOrigin,
+    Origin,
+    decode_entry,
+    entries_of,
+    origins_of,
+)
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.web.signing_keys import SigningKeys
@@ -101,10 +108,12 @@ class AccountStory(Transcript):
         self._revision = found.revision
         for record in written:
             if record.key.startswith(entries_of(Service.USERS)):
-                entry = msgspec.structs.asdict(
-                    await personal_data(self._store, Service.USERS).decode(AuditEntry, record.value)
-                )
-                self.effect("audit log:", changed_fields({}, entry | {"id": "", "at_ms": 0}))
+                origin = await self._store.get(record.key.replace(entries_of(Service.USERS), origins_of(Service.USERS)))
+                entry = msgspec.structs.asdict(decode_entry(record.value)) | {"id": "", "at_ms": 0, "origin_hash": ""}
+                if origin is not None:
+                    personal = personal_data(self._store, Service.USERS)
+                    entry |= msgspec.structs.asdict(await personal.decode(EntryOrigin, origin.value))
+                self.effect("audit log:", changed_fields({}, entry))
         leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in written if record.lease}
         kept = {f"{kind} {(await self._store.lease_status(lease)).ttl_ms // 1000} s" for kind, lease in leases}
         if kept:

@@ -723,7 +723,7 @@ async def a_price_that_somebody_changed_in_secret(it: Damaged) -> str:
 
 @damage("unrecorded_role")
 async def an_admin_whom_nobody_has_made(it: Damaged) -> str:
-    origin = {"address": "", "user_agent": "", "request_id": ""}
+    origin = {"request_id": ""}
     for at, (before, after) in enumerate([("customer", "staff"), ("staff", "customer")]):
         changed = {"id": "a", "at_ms": now_ms() + at, "action": "role_changed", "actor": 1, "subject": 7, **origin}
         await it.put(f"users/audit/entry/{at:016d}/a", {"v": 1, **changed, "details": {"from": before, "to": after}})

@@ -176,7 +176,9 @@ class OrderStory(Transcript):
                 when = "dropped" if key not in new else "once" if job.once else f"at {job.due_ms}"
                 others.append(f"job {job.kind} {job.subject} {when}")
             elif key.startswith((b"orders/stock/", b"orders/order-address/", b"orders/order-attention/")):
-                others.append(f"{key.decode()}={new[key].value.decode() if key in new else None}")
+                others.append(
+                    f"{key.decode().removeprefix('orders/')}={new[key].value.decode() if key in new else None}"
+                )
         for name, found in (("events:", events), ("store:", others)):
             if found:
                 self.effect(name, ", ".join(found))

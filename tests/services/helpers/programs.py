@@ -28,10 +28,7 @@ async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
     made = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
     await asyncio.gather(  # these are one log entry
         store.access_add("admin", admin=True),
-        *(
-            store.access_add(name, read=[*RIGHTS[name].read], write=[*RIGHTS[name].write], secret=_SECRET)
-            for name in _PROGRAMS
-        ),
+        *(store.access_add(name, secret=_SECRET, **RIGHTS[name].as_arguments()) for name in _PROGRAMS),
     )
     _clients[store] = made
     try:

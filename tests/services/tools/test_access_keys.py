@@ -52,11 +52,14 @@ async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_
         assert {path.stat().st_mode & 0o777 for path in files.iterdir()} == {0o600}
         assert await give_access(url, ["orders"], files) == ["orders  has its rights"]
 
-        await ops.access_change("orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"])
+        await ops.access_change(
+            "orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"], append=[]
+        )
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={files / 'orders'}") as orders:
             [said] = await give_access(url, ["orders"])
             assert said.startswith("orders  may now read orders/ ")
             assert said.endswith("may still read old/ and write old/, until you use --drop-old")
+            assert await code_of(orders.delete_prefix(b"orders/audit/")) == "access_denied"
             await orders.put(b"old/1", b"")
             await orders.put(b"orders/cart/1", b"")
             [said] = await give_access(url, ["orders"], drops_old=True)

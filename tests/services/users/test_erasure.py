@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from typing import Any
 
 import pytest
 
 from services.contracts.jobs import FORGET_CUSTOMER
-from services.shared.store.audit_log import AuditEntry, activity_of, entries_of
+from services.shared.store.audit_log import origins_of
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import PersonalData, customer_key, personal_data
+from services.shared.store.personal_data import PersonalData, customer_key
 from services.shared.store.sealing import sealed_part
 from services.shared.store.sessions import sessions_of
+from services.shared.web.audit_api import AuditPages, AuditQuery
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
 from services.users.erasure import Retention
@@ -33,7 +33,6 @@ from tests.services.users.test_recovery import no_jobs
 ME = "/v1/users/me"
 NAME = "Augusta Ada King"
 HERE = "203.0.113.7"
-SEALED_TEXT = re.compile(rb"sealed [A-Za-z0-9+/=]+")
 HOME = {"name": NAME, "line1": "12 St James's Square", "city": "London", "country": "GB", "phone": "+44 20 7946 0000"}
 
 
@@ -49,7 +48,6 @@ async def everything_readable(shop: Shop) -> bytes:
         if record.key.startswith(b"users/throttle/"):
             continue
         found += [record.key, record.value]
-        found += [(await personal.open_text(text.decode())).encode() for text in SEALED_TEXT.findall(record.value)]
         sealed = sealed_part(record.value) if record.value.startswith(b"{") else None
         if sealed is not None and sealed.data:
             key = (await personal._load({sealed.owner}))[sealed.owner]
@@ -106,9 +104,9 @@ async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
     ]  # fmt: skip
     # Every kind of record that names the user is exported. If you add one, add it here and to the export.
     keys = [record.key.split(b"/") async for record in shop.store.scan(b"", b"", keys_only=True)]
-    kinds = {parts[0] for parts in keys if b"%d" % ada.id in parts}
+    kinds = {parts[1] for parts in keys if b"%d" % ada.id in parts}
     assert kinds == {
-        b"user", b"session", b"known-address", b"address", b"mailed", b"email-change", b"activity", b"customer-key",
+        b"user", b"session", b"known-address", b"address", b"mailed", b"email-change", b"audit", b"customer-key",
     }  # fmt: skip
     assert "password_hash" not in str(found)
 
@@ -163,16 +161,14 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     assert b"lovelace" not in (await everything(shop)).lower()
     for key in (user_key(ada.id), known_key(ada.id), email_change_key(ada.id), customer_key(Service.USERS, ada.id)):
         assert await shop.store.get(key) is None
-    for prefix in (addresses_of(ada.id), mailed_of(ada.id), sessions_of(ada.id), activity_of(Service.USERS, ada.id)):
+    for prefix in (addresses_of(ada.id), mailed_of(ada.id), sessions_of(ada.id)):
         assert (await shop.store.range(prefix=prefix)).records == ()
     # The events stay, but they do not name the person.
-    values = [record.value async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
-    entries = await PersonalData(shop.store, Service.USERS).decode_all(
-        AuditEntry, values
-    )  # as a new process reads them
+    entries = (await AuditPages(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     about = [entry for entry in entries if entry.subject == ada.id]
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
-    assert {(entry.address, entry.user_agent) for entry in about} == {("", "")}
+    origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_of(Service.USERS))}
+    assert origins == {entry.id for entry in entries if entry.subject != ada.id}
     assert (await shop.users.get(ME, headers=bob.headers)).status == 200
 
 
@@ -185,8 +181,7 @@ async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     assert answer.status == 200, await answer.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
     assert await no_jobs(shop.store)
-    values = [record.value async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
-    entries = await personal_data(shop.store, Service.USERS).decode_all(AuditEntry, values)
+    entries = (await AuditPages(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     about = {entry.action: entry for entry in entries if entry.subject == ada.id}
     changed = about["role_changed"]
     assert (changed.address, changed.user_agent, changed.details) == (

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.shared.store.audit_log import entries_of, outline_entry
+from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.sessions import sessions_of
@@ -140,7 +140,7 @@ async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
         monkeypatch.setattr(shop.users_store, "get", getting)
         asked.clear()
         answer = await ask_reset(shop, email)
-        by_request = asked[: asked.index("Put Put Put") + 1]  # the last one writes the job and its audit entry
+        by_request = asked[: asked.index("Put Put Put Put") + 1]  # the last one writes the job and its audit entry
         monkeypatch.undo()
         assert await no_jobs(shop.store)  # the worker also uses the store, but later
         seen.append((answer.status, await answer.text(), plain_headers(answer), by_request))
@@ -322,7 +322,7 @@ async def test_the_audit_log_has_changes_of_emails_and_passwords(shop: Shop) -> 
     token = (await shop.outbox.next("email-change")).token
     assert (await confirm(shop, ada, token)).status == 204
     assert (await complete(shop, await mailed_token(shop, "new@example.com"))).status == 204
-    entries = [outline_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
+    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
     who = {entry.action: (entry.actor, entry.subject) for entry in entries}
     for action in ("email_change_requested", "email_changed", "password_reset"):
         assert who[action] == (ada.id, ada.id)

@@ -10,7 +10,7 @@ import kvstore
 from services.orders.catalogue import catalogue
 from services.orders.checkout import placement
 from services.shared.store import idempotency
-from services.shared.store.audit_log import entries_of, outline_entry
+from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service
 from tests.services.helpers.shop import Shop
 from tests.services.helpers.transcript import Transcript
@@ -66,7 +66,7 @@ async def test_refusals_name_their_field_and_change_no_stock(
         placed = [await order({"tea": 2}), await order({"cup": 3})]
         for sku in ("tea", "cup"):
             await send("GET", f"products/{sku}/stock")
-        targets = {outline_entry(record.value).target async for record in store.scan(prefix=entries_of(Service.ORDERS))}
+        targets = {decode_entry(record.value).target async for record in store.scan(prefix=entries_of(Service.ORDERS))}
         products = {f"products/{sku}" for sku in ("cup", "tea", "hat", "old")}  # not as staff have typed them
         assert targets == products | {f"orders/{one['id']}" for one in placed}
 

@@ -22,7 +22,7 @@ from services.orders.catalogue.pictures import Pictures
 from services.orders.catalogue.records import PICTURES, Product, product_key
 from services.orders.catalogue.resizing import FILE_BYTES_MAX, picture_of, picture_of_upload
 from services.shared.problems import Problem
-from services.shared.store.audit_log import entries_of, outline_entry
+from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.web import uploads
@@ -190,7 +190,7 @@ async def test_a_picture_is_set_served_and_removed(shop: Shop, staff: Person) ->
     for _ in range(2):
         assert await (await shop.orders.delete(f"{CUP}/picture", headers=staff.headers)).json() == await without.json()
     await problem(await shop.orders.get(f"{CUP}/picture/small?v={blue}"), 404, "not_found")
-    entries = [outline_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.ORDERS))]
+    entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.ORDERS))]
     assert {(one.action, one.before["picture"], one.after["picture"]) for one in entries if "picture" in one.after} == {
         ("put_picture", "", red), ("put_picture", red, blue), ("delete_picture", blue, ""), ("delete_picture", "", ""),
     }  # fmt: skip

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import msgspec
 
 from services.orders.catalogue.records import Product
-from services.shared.store.audit_log import TEXT_CHARS_MAX, about, difference, entries_of, outline_entry
+from services.shared.store.audit_log import (
+    TEXT_CHARS_MAX,
+    about,
+    decode_entry,
+    difference,
+    entries_of,
+    hash_of,
+    origins_of,
+)
 from services.shared.store.owners import Service
+from services.shared.web.paging import after_cursor
 from services.shared.web.tokens import Role
 from services.tools.audit.recorded_changes import Present, Trail
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
@@ -19,10 +29,13 @@ ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "city": "London", "count
 
 
 async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
-    """Return the entries that a query finds, the oldest first, without the looks at the log itself."""
-    answer = await shop.users.get("/v1/audit", params={"limit": 100, **query}, headers=admin.headers)
-    assert answer.status == 200, await answer.text()
-    return [entry for entry in reversed((await answer.json())["data"]) if entry["action"] != "read_audit"]
+    """Return the entries of both services that a query finds, the oldest first, without the looks at the log."""
+    entries = []
+    for service in (shop.users, shop.orders):
+        answer = await service.get("/v1/audit", params={"limit": 100, **query}, headers=admin.headers)
+        assert answer.status == 200, await answer.text()
+        entries += [entry for entry in (await answer.json())["data"] if entry["action"] != "read_audit"]
+    return sorted(entries, key=lambda entry: after_cursor(entry["cursor"]), reverse=True)
 
 
 async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
@@ -79,7 +92,7 @@ async def test_a_look_at_the_log_is_a_look_at_those_whom_it_names(shop: Shop) ->
     for query in looks:
         await log(shop, admin, **query)
     for person, count in ((ada, 3), (bob, 1)):
-        found = await shop.store.range(prefix=about(Service.ORDERS, f"users/{person.id}"), keys_only=True)
+        found = await shop.store.range(prefix=about(Service.USERS, f"users/{person.id}"), keys_only=True)
         assert len(found.records) == count
 
 
@@ -105,7 +118,7 @@ async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
     seen, cursor = [], {}
     while True:
         query = {"about": "products/cup", "user": sam.id, "limit": 1, **cursor}
-        page = await (await shop.users.get("/v1/audit", params=query, headers=admin.headers)).json()
+        page = await (await shop.orders.get("/v1/audit", params=query, headers=admin.headers)).json()
         seen += prices(page["data"])
         if not page["has_more"]:
             break
@@ -129,13 +142,42 @@ async def test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased(s
     assert await log(shop, admin, about=f"staff/{sam.id}") == before
 
 
+async def test_nothing_that_a_stolen_key_writes_hides_an_entry(shop: Shop) -> None:
+    admin, sam, thief = await shop.admin(), await shop.staff(), shop.orders_store
+    for price in (1, 2, 3):
+        await put_cup(shop, sam, price=price)
+    entries, origins = entries_of(Service.ORDERS), origins_of(Service.ORDERS)
+    newest, middle, _ = (await shop.store.range(prefix=entries)).records
+    name, other = newest.key.removeprefix(entries), middle.key.removeprefix(entries)
+    forged = {**json.loads(newest.value), "after": {}, "origin_hash": hash_of(b"{")}
+    values = [b"", b"\xff", b"[" * 9999, b" " * 100_000, json.dumps({**forged, "at_ms": 10**17}).encode(), newest.value]
+    for index in (entries, about(Service.ORDERS, "products/cup")):
+        for odd in (b"", b"0", b"\xff" * 40, b"0" * 16 + name[16:], name + b"x" * 3000, other[:-1] + b"\xff" * 40):
+            await thief.put(index + odd, newest.value)
+    for number, value in enumerate(values):
+        await thief.put(entries + name[:17] + b"%016d" % number, value)
+    await thief.put(entries + name[:17] + b"f" * 16, json.dumps({**forged, "id": "f" * 16}).encode())
+    await thief.put(origins + name[:17] + b"f" * 16, b"{")
+    await thief.put(origins + name, (await thief.range(origins + other)).records[0].value)
+    for about_what in ({}, {"about": "products/cup"}):
+        seen, cursor = [], {}
+        while cursor is not None:
+            query = {"limit": 1, **about_what, **cursor}
+            page = await (await shop.orders.get("/v1/audit", params=query, headers=admin.headers)).json()
+            seen += page["data"]
+            cursor = {"starting_after": page["next_cursor"]} if page["has_more"] else None
+        found = [(one["after"]["price"], one["address"]) for one in seen if one["after"]]
+        assert found == [(3, ""), (2, "127.0.0.1"), (1, "127.0.0.1")], "a replaced origin is not shown"
+    assert len(await log(shop, admin, action="unreadable")) == len(values)
+
+
 async def test_an_entry_is_small_however_long_the_texts_are(shop: Shop) -> None:
     sam = await shop.staff()
     for sign in "ĂŐ":
         await put_cup(shop, sam, name=sign * 200, description=sign * 2000, category="a" * 64)
     entries = (await shop.store.range(prefix=entries_of(Service.ORDERS))).records
     assert max(len(record.value) for record in entries) < 4000
-    assert outline_entry(entries[0].value).after["description"] == "Ő" * TEXT_CHARS_MAX
+    assert decode_entry(entries[0].value).after["description"] == "Ő" * TEXT_CHARS_MAX
 
 
 def test_a_difference_has_only_fields_that_changed() -> None:

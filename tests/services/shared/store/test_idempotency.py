@@ -61,7 +61,7 @@ class Refused:
 
 async def park(store: kvstore.Client) -> None:
     parked = ParkedJob(Job(Service.ORDERS, "payment", "1-1", 1, 1), "provider_unknown", "no answer", 1)
-    await store.put(jobs.parked_of(Service.ORDERS) + b"orders/payment/1-1", msgspec.json.encode(parked))
+    await store.put(jobs.parked_of(Service.ORDERS) + b"payment/1-1", msgspec.json.encode(parked))
 
 
 async def test_a_late_copy_of_an_adjustment_of_an_unknown_product_stays_refused(shop: Shop) -> None:

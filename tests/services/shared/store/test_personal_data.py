@@ -112,13 +112,10 @@ async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> 
     await personal.encode(note, 8)
     with pytest.raises(Unreadable):
         await personal.decode(Note, stolen)
-    text = await personal.seal_text("ada@example.com", 7)
-    assert await personal.open_text(text) == "ada@example.com"
     await store.delete(customer_key(Service.USERS, 7))
     assert await personal.decode(Note, mine) == note  # this process still knows the key
     later = PersonalData(store, Service.USERS, lambda: time.monotonic() + KEPT_S + 1)
     assert await later.decode(Note, mine) == Note(1, "")
-    assert await later.open_text(text) == ""
 
 
 async def start(store: kvstore.Client) -> None:

@@ -139,7 +139,7 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     expiry = Job(Service.ORDERS, "expire", "7", now_ms() + 60_000, now_ms())
     parked = jobs.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
     await put(shop.store, expiry)
-    await shop.store.put(jobs.parked_of(Service.ORDERS) + b"orders/payment/8-1", msgspec.json.encode(parked))
+    await shop.store.put(jobs.parked_of(Service.ORDERS) + b"payment/8-1", msgspec.json.encode(parked))
     once = staff.once()
     await problem(await shop.orders.post(RUN.format("expire", "7"), headers=once), 404, "not_found")
     for subject in ("8-1", "9-1"):

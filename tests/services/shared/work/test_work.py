@@ -503,7 +503,7 @@ async def test_a_worker_leaves_other_queues_alone(store: kvstore.Client) -> None
 
     await until(done, PATIENCE_S, "the other queue is empty")
     worker.cancel()
-    assert decode_job(record.value).queue == "theirs"
+    assert decode_job(record.value).service is Service.USERS
 
 
 @pytest.mark.parametrize("call", ["range", "lease"])
