@@ -160,7 +160,7 @@ def _tree(system: str, tree: Path, workload: str, connections: int, durations: D
 
 def _fastapi(durations: Durations, data: Path) -> Measurement:
     options = http.Options(peers=(), warmup_s=durations.warmup_s, window_s=durations.window_s)
-    peer, everyone = FastApi(), people.make(data, side.USERS)
+    peer, everyone = FastApi(), people.make(side.USERS)
     with ExitStack() as stack:
         stack.callback(peer.stop)
         peer.start(data, everyone)

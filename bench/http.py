@@ -29,6 +29,7 @@ from bench.results import BenchError, Measurement, Report, Threshold, median_per
 from bench.shop import Shop
 from bench.websystem import SKU, WebSystem, Workload
 from bench.wrk import Wrk
+from services.shared.web.tokens import Audience
 
 OURS = "kvstore's services (3 nodes)"
 CONNECTIONS = 64
@@ -152,7 +153,7 @@ def _rounds(
     for turn in range(options.rounds):
         directory = scratch / f"round-{turn}"
         directory.mkdir(mode=0o711)
-        everyone = people.make(directory, options.users)
+        everyone = people.make(options.users)
         for number, system in enumerate(systems):
             below = directory / str(number)
             below.mkdir()
@@ -172,7 +173,7 @@ def _rounds(
 def measure(system: WebSystem, everyone: People, options: Options, wrk: Wrk, scratch: Path) -> Measurement:
     """Load a running system and return the figures. Raises BenchError."""
     customers = scratch / "customers"
-    everyone.write(customers)
+    everyone.write(customers, Audience.USERS if system.workload is Workload.USERS else Audience.SERVICES)
     who = f"{system.name}, {system.workload}"
 
     def arguments() -> list[str]:

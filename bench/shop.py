@@ -30,8 +30,9 @@ from bench.websystem import (
     wait_ready,
 )
 from kvstore.protocol import model
-from services.shared.web.signing_keys import CURRENT_KEY, KEY_PREFIX
+from services.shared.web.public_keys import COPY_KEY
 from services.users.records import encode, user_key
+from services.users.signing_keys import SIGNING_KEYS
 
 _SERVICES = {Workload.ORDERS: "orders", Workload.USERS: "users"}
 
@@ -61,6 +62,8 @@ class Shop:
         command = [sys.executable, "-m", "services", service, "--port", str(port), "--workers", str(PROCESSES)]
         command += ["--endpoints", ",".join(self._cluster.endpoints), "--no-access-log"]
         command += ["--customer-kib-per-day", "0"]  # a few customers place all orders
+        if self.workload is Workload.ORDERS:
+            command += ["--users-url", ""]  # no user service runs
         self._service = Server(
             f"the service of {service}",
             command,
@@ -104,8 +107,8 @@ class Shop:
 
 
 def _records(people: People) -> Iterator[model.Mutation]:
-    yield model.Put(KEY_PREFIX + people.key.kid.encode(), msgspec.json.encode(people.key))
-    yield model.Put(CURRENT_KEY, people.key.kid.encode())
+    yield model.Put(SIGNING_KEYS, encode(people.ring))
+    yield model.Put(COPY_KEY, encode(people.ring.public()))
     yield model.Put(people.staff_session, b"{}")
     for customer in people.customers:
         yield model.Put(user_key(customer.user.id), encode(customer.user))

@@ -41,7 +41,7 @@ def _measure(workload: str, connections: int, warmup_s: float, window_s: float, 
     with ExitStack() as stack:
         if workload in list(Workload):
             options = http.Options(peers=(), warmup_s=warmup_s, window_s=window_s)
-            everyone = people.make(scratch, USERS)
+            everyone = people.make(USERS)
             shop = Shop("kvstore", Workload(workload))
             stack.callback(shop.stop)
             shop.start(scratch, everyone)

@@ -230,6 +230,10 @@ def provider_options(command: F) -> F:
 @main.command()
 @serving_options(8002)
 @allowance_option(4096)
+@click.option(
+    "--users-url", default="http://127.0.0.1:8001", show_default=True,
+    help="Address of the user service, which publishes the keys that verify tokens.",
+)  # fmt: skip
 @provider_options
 @click.option(
     "--pay-within-minutes",
@@ -257,6 +261,7 @@ def provider_options(command: F) -> F:
     help="The most pieces of a scarce product that a customer's unpaid orders may hold.",
 )  # fmt: skip
 def orders(
+    users_url: str,
     provider: str | None,
     psp_url: str,
     pay_within_minutes: float,
@@ -278,6 +283,7 @@ def orders(
 
     limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
     settings = Settings(
+        users_url=users_url,
         provider=load_provider(provider, psp_url),
         pay_within_s=pay_within_minutes * 60,
         limits=limits,
@@ -507,7 +513,7 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
         async with connect_service(endpoints, is_command=True) as store:
             return await rotate(store, drop_old=drop_old)
 
-    print_done(f"Within a minute, all processes sign tokens with key {uvloop.run(rotated())}.")
+    print_done(f"All processes now sign tokens with key {uvloop.run(rotated())}.")
 
 
 @main.command()

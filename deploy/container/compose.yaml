@@ -126,7 +126,7 @@ services:
       SANDBOX_PSP_URL: http://psp:8003
     networks:
       default: {ipv4_address: 172.30.74.4}
-    command: python -m services orders --host 0.0.0.0 --insecure --trusted-proxy 172.30.74.2 --metrics-port 8006
+    command: python -m services orders --users-url http://users:8001 --host 0.0.0.0 --insecure --trusted-proxy 172.30.74.2 --metrics-port 8006
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8002/readyz?exclude=writes"]
       interval: 10s

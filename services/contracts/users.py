@@ -24,16 +24,19 @@ class AccountForStaffBody(AccountBody, frozen=True):
 
 
 class SessionBody(Struct, frozen=True):
-    """Tokens of a session. `expires_in` says for how many seconds the access token is valid, `refresh_expires_in` for
-    how many the refresh token."""
+    """Tokens of a session. Send `account_token` to the user service, and `access_token` to all other services.
+    `expires_in` says for how many seconds these two are valid, `refresh_expires_in` for how many the refresh token.
+    `role` is the role in the tokens."""
 
     access_token: str
+    account_token: str
     token_type: str
     expires_in: int
     user_id: int
     refresh_token: str
     refresh_expires_in: int
     session_id: str
+    role: Role
 
 
 class SessionExport(Struct, frozen=True, rename={"refreshed_at": "last_used_at"}):

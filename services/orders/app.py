@@ -40,7 +40,7 @@ from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.logs import AccessLog
-from services.shared.web.signing_keys import SigningKeys
+from services.shared.web.public_keys import FetchedKeys
 from services.shared.web.tokens import Tokens
 from services.shared.work.api import WorkEndpoints
 
@@ -49,8 +49,9 @@ PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the
 
 class Settings(Struct, frozen=True, kw_only=True):
     """The settings of a deployment. Each process calls `provider` once, with its HTTP client. Without an `allowance`,
-    customers may have any amount stored."""
+    customers may have any amount stored. Without a `users_url`, only the public keys in the store verify tokens."""
 
+    users_url: str = ""
     provider: OpenProvider = open_sandbox
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
@@ -66,7 +67,8 @@ def create_app(
     settings = settings or Settings()
     catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
     placement = OrderPlacement(store, catalogue, carts, int(settings.pay_within_s * 1000), settings.limits)
-    tokens = Tokens(SigningKeys(store))
+    keys = FetchedKeys(store, settings.users_url)
+    tokens = Tokens(keys)
     api = Api(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
@@ -92,5 +94,6 @@ def create_app(
     app = new_app(store, api, access_log)
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
+    app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(webhooks.running)
     return app

@@ -28,11 +28,12 @@ GUEST_LINES_MAX: Final = 20
 
 
 class SignedIn(Struct, frozen=True):
-    """A session of the user service. `expires_s` is the end of the access token, in seconds since 1970."""
+    """A session of the user service. `expires_s` is the end of both tokens, in seconds since 1970."""
 
     user_id: int
     role: Role
     access_token: str
+    account_token: str
     refresh_token: str
     expires_s: float
 

@@ -81,11 +81,12 @@ class Visit:
         self._renewals = backends.renewals
         self.is_stream = False
         self.has_asked_role = False
-        self._headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
+        headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
-            self._headers[FORWARDED_FOR] = address
-        self.users = Service(backends.users, self._headers)
-        self.orders = Service(backends.orders, self._headers)
+            headers[FORWARDED_FOR] = address
+        self._to_users, self._to_orders = headers, dict(headers)
+        self.users = Service(backends.users, self._to_users)
+        self.orders = Service(backends.orders, self._to_orders)
         self.set_user(memory.user)
 
     # --- the visitor --------------------------------------------------------------------------------------------------
@@ -107,14 +108,17 @@ class Visit:
         so the products can be seen while it cannot be renewed."""
         self.memory.user = user
         self.request[NOTES].caller_id = user.user_id if user is not None else None
-        self._headers.pop("Authorization", None)
+        self._to_users.pop("Authorization", None)
+        self._to_orders.pop("Authorization", None)
         if user is not None and self.has_token:
-            self._headers["Authorization"] = f"Bearer {user.access_token}"
+            self._to_users["Authorization"] = f"Bearer {user.account_token}"
+            self._to_orders["Authorization"] = f"Bearer {user.access_token}"
 
-    def take_tokens(self, granted: SessionBody, role: Role) -> None:
+    def take_tokens(self, granted: SessionBody) -> None:
         """Remember the tokens that the user service has granted."""
         expires_s = time.time() + granted.expires_in
-        self.set_user(SignedIn(granted.user_id, role, granted.access_token, granted.refresh_token, expires_s))
+        tokens = granted.access_token, granted.account_token, granted.refresh_token
+        self.set_user(SignedIn(granted.user_id, granted.role, *tokens, expires_s))
 
     def forget_user(self) -> None:
         """Forget everything about the visitor, except for the language."""
@@ -146,7 +150,7 @@ class Visit:
                 raise
             return False
         if granted is not None:
-            self.take_tokens(granted, user.role)
+            self.take_tokens(granted)
         return granted is not None
 
     async def optional(self, service: Service, calls: Awaitable[T]) -> T | None:

@@ -40,6 +40,7 @@ PROBLEMS: dict[str, Kind] = {
     "authentication_required": Kind(401, "Sign in first"),
     "invalid_token": Kind(401, "The access token is not valid"),
     "token_expired": Kind(401, "The access token has expired"),
+    "keys_unavailable": Kind(503, "The access token cannot be verified now", retryable=True),
     "wrong_credentials": Kind(401, "Email or password is wrong"),
     "forbidden": Kind(403, "Your role may not do this"),
     "invalid_refresh_token": Kind(401, "The refresh token is not valid"),

@@ -55,7 +55,6 @@ def _owner(*services: Service, read: Prefixes = frozenset(), write: Prefixes = f
 
 # What the order service still reads of the user service.
 _NOT_CUT_YET: Final = {
-    b"users/signing-key",  # coupling 1
     b"users/session/",  # coupling 2
     b"users/ended-session/",  # coupling 3
     b"users/erased-user/",  # coupling 5

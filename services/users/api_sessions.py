@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 from aiohttp import web
@@ -15,7 +16,8 @@ from services.shared.store.records import body_of
 from services.shared.web.answers import NOTES, json_response
 from services.shared.web.client_addresses import origin_of
 from services.shared.web.endpoints import Access, Call, delete, get, post
-from services.shared.web.tokens import TOKEN_TTL_S
+from services.shared.web.public_keys import JWKS_PATH, KeySet
+from services.shared.web.tokens import TOKEN_TTL_S, Audience
 from services.users.bodies import (
     AcceptedBody,
     Credentials,
@@ -28,6 +30,7 @@ from services.users.bodies import (
 from services.users.records import encode
 from services.users.service import UserService
 from services.users.sessions import GRACE_S, Granted
+from services.users.signing_keys import SigningKeys
 
 SessionId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
@@ -36,7 +39,7 @@ class SessionsApi:
     def __init__(self, service: UserService) -> None:
         self._accounts = service.accounts
         self._sessions = service.sessions
-        self._tokens = service.tokens
+        self._keys = service.keys
 
     @post(
         "/v1/sessions",
@@ -47,12 +50,13 @@ class SessionsApi:
     async def sign_in(self, call: Call, body: Credentials) -> web.Response:
         """Sign in
 
-        The access token is valid for ten minutes. The refresh token is valid for thirty days, and can be used once. The
-        answer does not tell whether the email or the password was wrong. The service ignores an Authorization header.
+        Send the account token to this service, and the access token to all others. Both are valid for ten minutes. The
+        refresh token is valid for thirty days, and can be used once. The answer does not tell whether the email or the
+        password was wrong. The service ignores an Authorization header.
         """
         origin = origin_of(call.request)
         granted = await self._accounts.sign_in(body.email, body.password, origin, call.count_change)
-        return await self._answer(call, granted, 201)
+        return await session_answer(call, self._keys, granted, 201)
 
     @post(
         "/v1/sessions/refresh",
@@ -73,7 +77,7 @@ class SessionsApi:
         except kvstore.OutcomeUnknown:
             again = f"Send the same request again within {GRACE_S} s. This is safe in any case"
             raise Problem("outcome_unknown", again, retryable=True) from None
-        return await self._answer(call, granted, 200)
+        return await session_answer(call, self._keys, granted, 200)
 
     @get("/v1/sessions", {200: SessionList}, access=Access.SIGNED_IN)
     async def list_sessions(self, call: Call) -> web.Response:
@@ -112,14 +116,31 @@ class SessionsApi:
         await self._sessions.end(call.caller.user_id, id, origin_of(call.request))
         return web.Response(status=204)
 
-    async def _answer(self, call: Call, granted: Granted, status: int) -> web.Response:
-        call.request[NOTES].caller_id = granted.user_id
-        token = await self._tokens.issue(granted.user_id, granted.role, granted.session_id)
-        left_s = max(0, granted.expires_ms - now_ms()) // 1000
-        body = SessionBody(
-            token, "Bearer", TOKEN_TTL_S, granted.user_id, granted.refresh_token, left_s, granted.session_id
-        )
-        return json_response(encode(body), status)
+    @get(JWKS_PATH, {200: KeySet}, reads_token=False)
+    async def read_public_keys(self, call: Call) -> web.Response:
+        """Read the keys that verify tokens
+
+        A JSON Web Key Set. Your own service verifies an access token with the key that its `kid` names: the algorithm
+        is `EdDSA`, the issuer `users`, and the audience `services`. Read the keys every minute, and for an unknown
+        `kid`.
+        """
+        return json_response(encode(await self._keys.published()))
+
+
+async def session_answer(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
+    """Return the answer with the tokens of a session."""
+    call.request[NOTES].caller_id = granted.user_id
+    sign = partial((await keys.current()).sign, granted.user_id, granted.role, granted.session_id)
+    body = body_of(
+        SessionBody,
+        granted,
+        access_token=sign(Audience.SERVICES),
+        account_token=sign(Audience.USERS),
+        token_type="Bearer",  # noqa: S106
+        expires_in=TOKEN_TTL_S,
+        refresh_expires_in=max(0, granted.expires_ms - now_ms()) // 1000,
+    )
+    return json_response(encode(body), status)
 
 
 class RecoveryApi:

@@ -22,8 +22,6 @@ from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
-from services.shared.web.signing_keys import SigningKeys
-from services.shared.web.tokens import Tokens
 from services.shared.work.api import WorkEndpoints
 from services.shared.work.worker import PAUSE_S, Worker
 from services.users.api_account import AccountApi, MyAccountApi
@@ -43,12 +41,12 @@ def create_app(
     settings: Settings | None = None,
 ) -> web.Application:
     settings = settings or Settings()
-    tokens, passwords = Tokens(SigningKeys(store)), Passwords()
-    service = UserService(store, tokens, passwords, settings)
+    passwords = Passwords()
+    service = UserService(store, passwords, settings)
     api = Api(
         "User service",
         "Accounts, sessions and roles.",
-        tokens,
+        service.tokens,
         Idempotency(store, Service.USERS),
         limit,
         settings.allowance,

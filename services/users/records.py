@@ -16,6 +16,7 @@
 | `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
+| `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `ended-session/{time}/{session}` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
 | `job/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |

@@ -15,8 +15,7 @@ from services.shared.store.owners import Service
 from services.shared.store.records import write
 from services.shared.web.audit_api import AuditPages
 from services.shared.web.limits import Allowance
-from services.shared.web.signing_keys import SigningKeys, rotate
-from services.shared.web.tokens import Role, Tokens
+from services.shared.web.tokens import Audience, Role, Tokens
 from services.shared.work.worker import Worker
 from services.users.accounts import Accounts
 from services.users.address_list import PostalAddresses
@@ -30,6 +29,7 @@ from services.users.passwords import Passwords
 from services.users.records import NOBODY, User
 from services.users.recovery import Recovery
 from services.users.sessions import Sessions
+from services.users.signing_keys import SigningKeys, rotate
 from services.users.throttle import Throttle
 
 MAIL_DIRECTORY = "data/mail"
@@ -49,9 +49,10 @@ class Settings(Struct, frozen=True, kw_only=True):
 class UserService:
     """All parts of the user service, one of each."""
 
-    def __init__(self, store: kvstore.Client, tokens: Tokens, passwords: Passwords, settings: Settings) -> None:
+    def __init__(self, store: kvstore.Client, passwords: Passwords, settings: Settings) -> None:
         clock_ms = settings.clock_ms
-        self.tokens = tokens
+        self.keys = SigningKeys(store)
+        self.tokens = tokens = Tokens(self.keys, Audience.USERS)
         self.passwords = passwords
         self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store, Service.USERS)
         throttle = Throttle(store, clock_ms)
@@ -85,7 +86,7 @@ async def create_staff(
     """Create an account for staff or an admin. If `replace` is true and it exists, give it this password and role.
     Raises `Problem`."""
     with closing(Passwords()) as passwords:
-        accounts = UserService(store, Tokens(SigningKeys(store)), passwords, Settings()).accounts
+        accounts = UserService(store, passwords, Settings()).accounts
         if replace:
             return await accounts.ensure(email, password, name, age, role)
         return await accounts.register(email, password, name, age, OPERATOR, role)

@@ -10,7 +10,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-import jwt
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -24,12 +23,16 @@ from bench.people import Customer, People
 from bench.results import BenchError, Measurement
 from bench.websystem import SKU, Workload
 from bench.wrk import Wrk
-from services.shared.web.signing_keys import ALGORITHM, SigningKey, SigningKeys
-from services.shared.web.tokens import AUDIENCE, ISSUER, Role, Tokens
+from services.shared.store.records import encode
+from services.shared.web.public_keys import COPY_KEY, FetchedKeys
+from services.shared.web.tokens import ISSUER, Audience, Role, Tokens
 from services.users.records import User
+from services.users.signing_keys import KeyRing
 from tests.patience import PATIENCE_S, until
+from tests.services.helpers.shop import signed
 
-KEY = SigningKey("k1", ALGORITHM, b"0123456789abcdef0123456789abcdef", 0)
+RING = KeyRing.new()
+KEY = RING.current
 SCRIPT = Path(http.__file__).with_name("http.lua")
 needs_wrk = pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed: make bench-deps")
 
@@ -85,7 +88,9 @@ REQUESTS_MIN = 50  # a test gives a wrong answer to one request in twenty
 
 def everyone() -> People:
     made = [User(number, f"c{number}@example.com", "Ada", 36, Role.CUSTOMER, "", 0) for number in (7, 8, 9)]
-    return People(KEY, tuple(Customer(user, f"token-{user.id}") for user in made), "staff", b"session")
+    return People(
+        RING, tuple(Customer(user, f"token-{user.id}", f"token-{user.id}") for user in made), "staff", b"session"
+    )
 
 
 class Seen:
@@ -113,7 +118,7 @@ async def seen() -> AsyncIterator[tuple[Seen, str]]:
 
 @pytest.fixture
 def load(tmp_path: Path, seen: tuple[Seen, str]) -> Callable[..., Awaitable[object]]:
-    everyone().write(tmp_path / "customers")
+    everyone().write(tmp_path / "customers", Audience.SERVICES)
 
     async def run(*arguments: str) -> object:
         first, *others = arguments
@@ -194,12 +199,13 @@ def test_wrk_without_a_result_or_with_errors_fails(tmp_path: Path, monkeypatch: 
 
 
 async def test_tokens_are_valid_for_our_services_and_for_the_peers(tmp_path: Path) -> None:
-    made = await asyncio.to_thread(people.make, tmp_path, 3)
+    made = people.make(3)
     assert len({customer.user.id for customer in made.customers}) == 3
     check = TokenCheck()
-    check.learn({made.key.kid: made.key.secret}, ())
+    check.learn({made.ring.current.kid: made.ring.current.public}, ())
     async with kvstore.open_embedded(str(tmp_path / "people")) as store:
-        ours = Tokens(SigningKeys(store))
+        await store.put(COPY_KEY, encode(made.ring.public()))
+        ours = Tokens(FetchedKeys(store, ""))
         for customer in made.customers:
             header = f"Bearer {customer.token}"
             caller = await ours.verify(header)
@@ -217,8 +223,16 @@ class Clock:
 
 def header(clock: Clock, **changed: object) -> str:
     now = int(clock.now_s)
-    claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "7", "role": "customer", "sid": "s", "iat": now, "exp": now + 600}
-    return "Bearer " + jwt.encode({**claims, **changed}, KEY.secret, ALGORITHM, headers={"kid": KEY.kid})
+    claims = {
+        "iss": ISSUER,
+        "aud": Audience.SERVICES,
+        "sub": "7",
+        "role": "customer",
+        "sid": "s",
+        "iat": now,
+        "exp": now + 600,
+    }
+    return signed(KEY, **claims | changed)
 
 
 def test_the_peers_refuse_the_same_tokens_as_our_services() -> None:
@@ -228,7 +242,7 @@ def test_the_peers_refuse_the_same_tokens_as_our_services() -> None:
     assert check.is_stale()
     with pytest.raises(Refused, match="invalid_token"):  # it does not know any key yet
         check.caller(good)
-    check.learn({KEY.kid: KEY.secret}, ())
+    check.learn({KEY.kid: KEY.public}, ())
     assert not check.is_stale()
     assert check.caller(good) == check.caller(good) == (7, "customer", "s")
     for wrong in (
@@ -247,10 +261,10 @@ def test_the_peers_refuse_the_same_tokens_as_our_services() -> None:
         check.caller(header(clock, exp=int(clock.now_s) - 60))
     clock.now_s += LOOK_EVERY_S
     assert check.is_stale()
-    check.learn({KEY.kid: KEY.secret}, {"s"})
+    check.learn({KEY.kid: KEY.public}, {"s"})
     with pytest.raises(Refused, match="invalid_token"):
         check.caller(good)
-    check.learn({KEY.kid: KEY.secret}, ())
+    check.learn({KEY.kid: KEY.public}, ())
     assert check.caller(good)
     clock.now_s += 606
     with pytest.raises(Refused, match="token_expired"):
@@ -265,7 +279,7 @@ class FakeRedis:
     """The few Redis commands that the peer uses, with dicts."""
 
     def hgetall(self, _name: str) -> dict[bytes, bytes]:
-        return {KEY.kid.encode(): KEY.secret}
+        return {KEY.kid.encode(): KEY.public}
 
     def smembers(self, _name: str) -> set[bytes]:
         return set()
@@ -279,14 +293,18 @@ class FakeRedis:
 
 def test_the_peer_for_users_answers_as_our_service_does() -> None:
     client = users.build(FakeRedis()).test_client()
-    own = {"Authorization": header(Clock())}
+    own = {"Authorization": header(Clock(), aud="users")}
     answer = client.get("/user/7", headers=own)
     assert (answer.status_code, answer.json) == (200, {"id": 7, "name": "Ada", "age": 36})
     tag = answer.headers["ETag"]
     assert client.get("/user/7", headers={**own, "If-None-Match": tag}).status_code == 304
     assert client.get("/user/7", headers={**own, "If-None-Match": '"4"'}).status_code == 200
     assert client.get("/user/8", headers=own).status_code == 404
-    assert client.get("/user/8", headers={"Authorization": header(Clock(), role="staff")}).status_code == 404
-    assert client.get("/user/7", headers={"Authorization": header(Clock(), role="staff")}).status_code == 200
+    assert (
+        client.get("/user/8", headers={"Authorization": header(Clock(), aud="users", role="staff")}).status_code == 404
+    )
+    assert (
+        client.get("/user/7", headers={"Authorization": header(Clock(), aud="users", role="staff")}).status_code == 200
+    )
     assert client.get("/user/7").status_code == 401
     assert client.get("/readyz").status_code == 200

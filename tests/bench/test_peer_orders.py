@@ -22,7 +22,7 @@ from bench.people import People
 from bench.results import BenchError
 from bench.websystem import PRICE, SKU, STOCK
 from services.shared.store.ids import Ids
-from tests.bench.test_http import KEY, Clock, header
+from tests.bench.test_http import RING, Clock, header
 
 
 def _is_installed() -> bool:
@@ -45,7 +45,7 @@ def database() -> Iterator[PostgresServer]:
         server = PostgresServer()
         try:
             server.start(Path(name) / "p")
-            server.run_script("schema.sql", fastapi.schema(People(KEY, (), "", b"")))
+            server.run_script("schema.sql", fastapi.schema(People(RING, (), "", b"")))
             yield server
         finally:
             server.stop()

@@ -44,10 +44,18 @@ class Shop:
             )  # fmt: skip
             # All simulated customers share a few accounts, which would use up their allowance.
             unlimited = "--customer-kib-per-day=0"
-            options = ("--psp-url", psp.url, "--pay-within-minutes", str(pay_within_minutes), unlimited)
+            options: tuple[str, ...] = (
+                "--psp-url",
+                psp.url,
+                "--pay-within-minutes",
+                str(pay_within_minutes),
+                unlimited,
+            )
+            users = ServiceProcess("users", endpoints, path, "--trusted-proxy=127.0.0.1", unlimited)
+            options += ("--users-url", users.url)
             services: dict[str, Process] = {
                 "psp": psp,
-                "users": ServiceProcess("users", endpoints, path, "--trusted-proxy=127.0.0.1", unlimited),
+                "users": users,
                 "orders 1": ServiceProcess("orders", endpoints, path, *options, port=orders_port),
                 "orders 2": ServiceProcess("orders", endpoints, path, *options, port=other_port),
                 "worker 1": WorkerProcess(endpoints, path, "--psp-url", psp.url, name="worker-1"),

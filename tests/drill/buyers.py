@@ -87,10 +87,10 @@ class Customer:
         """Register, sign in, and store a postal address."""
         await self.account.register(self.name, 36)
         await self.account.sign_in()
-        token = await self.account.token()
+        token = await self.account.account_token()
         await self._send("/v1/users/me/addresses", self.home, token)
         session = await self._send("/v1/sessions", self.credentials)
-        self._traces.add("token", token, session["access_token"], session["refresh_token"])
+        self._traces.add("token", token, session["access_token"], session["account_token"], session["refresh_token"])
 
     @property
     def credentials(self) -> dict[str, str]:
@@ -98,7 +98,7 @@ class Customer:
 
     async def erase(self) -> None:
         """Erase the account."""
-        await self._send("/v1/users/me/erasure", {"password": self.password}, await self.account.token())
+        await self._send("/v1/users/me/erasure", {"password": self.password}, await self.account.account_token())
 
     async def _send(self, path: str, body: Any, token: str = "") -> Any:
         return (await self._users.send("POST", path, token=token, body=body, headers=self._from)).body

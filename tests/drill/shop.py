@@ -255,7 +255,9 @@ class Shop:
 
     def _start_shop(self, machine: Machine) -> None:
         self._start_users(machine, self.url_of("users"))
-        self._start_service(machine, "orders", ORDERS, ORDERS_METRICS, self.url_of("orders"))
+        self._start_service(
+            machine, "orders", ORDERS, ORDERS_METRICS, self.url_of("orders"), f"--users-url={self.users_url}"
+        )
 
     def _start_users(self, machine: Machine, url: str) -> Program:
         files = ("--mail-directory", str(machine.path / "mail"), "--erased-list", str(machine.path / "erased"))
@@ -266,6 +268,7 @@ class Shop:
             machine, name, "services", name, "--host", machine.address, "--port", str(port),
             "--certificate", str(machine.certs / "shop.pem"), "--trusted-proxy", self.proxy.address,
             "--metrics-host", machine.address, "--metrics-port", str(metrics), *more, KVSTORE_URL=url,
+            SSL_CERT_FILE=self.ca,
         )  # fmt: skip
 
     @property

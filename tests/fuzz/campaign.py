@@ -58,7 +58,7 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
         "--continue-on-failure", "--warnings", "off", "--request-timeout", "20",
         "--suppress-health-check", "all",
     ]  # fmt: skip
-    for name, value in shop.headers(who).items():
+    for name, value in shop.headers(who, service).items():
         command += ["--header", f"{name}: {value}"]
     if effort.seconds:
         command += ["--max-time", str(effort.seconds)]

@@ -30,8 +30,7 @@ from services.shared.store.sessions import session_key
 from services.shared.web import tokens as access_tokens
 from services.shared.web.app import METRICS
 from services.shared.web.runner import ServiceRunner
-from services.shared.web.signing_keys import SigningKeys
-from services.shared.web.tokens import Role, Tokens
+from services.shared.web.tokens import Audience, Role
 from services.shared.work.worker import Worker
 from services.tools.audit.run import Report, audit
 from services.tools.sandbox_psp.process import sandbox
@@ -40,6 +39,7 @@ from services.users.app import create_app as create_users
 from services.users.mailers import FileMailer
 from services.users.records import Session, encode
 from services.users.service import Settings, create_staff
+from services.users.signing_keys import SigningKeys
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program, with_programs
@@ -65,7 +65,7 @@ class FuzzedShop:
         self._for_s = for_s
         self._urls: dict[str, str] = {}
         self._apps: dict[str, web.Application] = {}
-        self._tokens: dict[str, str] = {}
+        self._tokens: dict[tuple[str, str], str] = {}
         self.known: dict[str, dict[str, list[int | str]]] = {"users": {"id": []}, "orders": {}}
         self._stack = AsyncExitStack()
         self._keys = itertools.count(1)
@@ -92,7 +92,7 @@ class FuzzedShop:
                 create_users(as_program(store, "users"), settings=users),
                 get_unused_port_socket("127.0.0.1"),
             )
-            orders = OrdersSettings(provider=open_provider)
+            orders = OrdersSettings(users_url=self.url("users"), provider=open_provider)
             await self._serve(stack, "orders", create_orders(as_program(store, "orders"), settings=orders), listener)
             session = await stack.enter_async_context(aiohttp.ClientSession())
             self._store = store
@@ -116,8 +116,8 @@ class FuzzedShop:
     def url(self, service: str) -> str:
         return self._urls[service]
 
-    def headers(self, who: str) -> dict[str, str]:
-        return {"Authorization": f"Bearer {self._tokens[who]}"} if who in self._tokens else {}
+    def headers(self, who: str, service: str = "orders") -> dict[str, str]:
+        return {"Authorization": f"Bearer {self._tokens[who, service]}"} if (who, service) in self._tokens else {}
 
     async def document(self, service: str) -> dict[str, dict[str, dict[str, object]]]:
         async with aiohttp.ClientSession() as session, session.get(f"{self.url(service)}/openapi.json") as answer:
@@ -146,13 +146,14 @@ class FuzzedShop:
     async def _open_accounts(self, store: kvstore.Client) -> None:
         """Open an account for each role. Their tokens name no session, so fuzzing cannot end them, and they
         last until the end. Requests of staff need the record of a session, so there is one without a name."""
-        tokens = Tokens(SigningKeys(store))
+        key = await SigningKeys(store).current()
         for role in Role:
             # Staff have the password of the examples. So requests that ask for the password again also
             # succeed, even erasure.
             password = _PASSWORD if role is Role.STAFF else f"the {role}'s own"
             user = await create_staff(store, f"{role}@example.com", password, "Ada", 36, role, replace=False)
-            self._tokens[role.value] = await tokens.issue(user.id, role)
+            self._tokens[role.value, "users"] = key.sign(user.id, role, audience=Audience.USERS)
+            self._tokens[role.value, "orders"] = key.sign(user.id, role)
             unnamed = Session("", user.id, now_ms(), now_ms(), now_ms(), "", "", "", "", "")
             await store.put(session_key(user.id, ""), encode(unnamed))
             self.known["users"]["id"].append(user.id)

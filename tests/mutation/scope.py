@@ -36,7 +36,8 @@ MODULES = (
     "services/shared/store/idempotency.py",
     "services/shared/store/leases.py",
     "services/shared/web/limits.py",
-    "services/shared/web/signing_keys.py",
+    "services/shared/web/public_keys.py",
+    "services/users/signing_keys.py",
     "services/shared/web/tokens.py",
 )
 

@@ -30,7 +30,7 @@ async def other(shop: Shop) -> AsyncIterator[Shop]:
 
 async def has_heard(other: Shop, person: Person) -> None:
     """Let the other processes read the list of ended sessions. They read it again after five seconds."""
-    assert (await other.users.get("/v1/sessions", headers=person.headers)).status == 200
+    assert (await other.users.get("/v1/sessions", headers=person.at_users)).status == 200
     assert (await other.orders.get("/v1/orders", headers=person.headers)).status == 200
 
 
@@ -49,12 +49,12 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await give(other, mallory, ada.id, "admin"),
         await give(other, mallory, mallory.id, "admin"),
         await block(other, mallory, ada.id),
-        await users.delete(f"{of_ada}/block", headers=mine),
-        await users.delete(f"{of_ada}/sessions", headers=mine),
-        await users.get("/v1/users", headers=mine),
-        await users.get(of_ada, headers=mine),
-        await users.get(f"/user/{ada.id}", headers=mine),
-        await users.get("/v1/audit", headers=mine),
+        await users.delete(f"{of_ada}/block", headers=mallory.at_users),
+        await users.delete(f"{of_ada}/sessions", headers=mallory.at_users),
+        await users.get("/v1/users", headers=mallory.at_users),
+        await users.get(of_ada, headers=mallory.at_users),
+        await users.get(f"/user/{ada.id}", headers=mallory.at_users),
+        await users.get("/v1/audit", headers=mallory.at_users),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
         await orders.put("/v1/products/cup/picture", data=saved(plain(RED)), headers=mine),
         await orders.delete("/v1/products/cup/picture", headers=mine),

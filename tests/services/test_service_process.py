@@ -11,6 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from services.users.signing_keys import SigningKeys
 from tests.cluster.harness import ClusterProcesses, free_ports, until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import ServiceProcess, command
@@ -195,7 +196,7 @@ async def test_create_staff(tmp_path: Path) -> None:
         assert (code, "[last_admin]" in output) == (1, True)
         assert (await command("rotate-keys", "--endpoints", cluster.endpoints))[0] == 0
         async with cluster.client() as store:
-            assert len((await store.range(prefix=b"users/signing-key/")).records) == 2
+            assert len((await SigningKeys(store).published()).keys) == 3
             entries = (await store.range(prefix=b"users/audit/entry/")).records
         assert json.loads(entries[0].value)["action"] == "signing_keys_rotated"
         code, output = await command("rotate-master-key", "--endpoints", cluster.endpoints)

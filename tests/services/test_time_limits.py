@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from typing import Any
+from unittest.mock import patch
 
 import jwt
 import pytest
@@ -16,11 +17,12 @@ from services.shared.store.leases import LEASE_RECORDS_MAX, SharedLease
 from services.shared.web import limits
 from services.shared.web.ended_sessions import ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
 from services.shared.web.limits import Allowance, Limit
-from services.shared.web.signing_keys import CURRENT_AGE_S, REFRESH_INTERVAL_S, SigningKeys, rotate
 from services.shared.web.tokens import TOKEN_TTL_S, Caller, Role, Tokens
 from services.users import passwords, throttle
 from services.users.passwords import Passwords, check_length
+from services.users.signing_keys import SigningKeys
 from services.users.throttle import AttemptCounter, Rule, Throttle
+from tests.services.helpers.shop import signed
 
 OFFICE = "192.0.2.1"
 
@@ -113,34 +115,18 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
     assert await attempt(0) == {"Retry-After": "1"}
 
 
-async def test_only_an_unknown_signing_key_costs_a_read(store: kvstore.Client) -> None:
-    clock = Clock()
-    keys = SigningKeys(store, clock)
-    first = await keys.current()
-    assert (len(first.kid), len(first.secret)) == (16, 32)
-    second = await rotate(store)
-    assert await keys.find(second) is None, "forged tokens must not overload the store"
-    clock.now_s += REFRESH_INTERVAL_S
-    assert await keys.find(first.kid) == first
-    assert await keys.current() == first, "the known key was found without the store"
-    assert await keys.find(second) == await keys.current() != first
-    third = await rotate(store)
-    clock.now_s += CURRENT_AGE_S
-    assert (await keys.current()).kid == second
-    clock.now_s += 0.5
-    assert (await keys.current()).kid == third
-
-
 async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> None:
     clock, keys = Clock(), SigningKeys(store, Clock())
-    tokens = Tokens(keys, clock)
+    tokens = Tokens(keys, clock_s=clock)
     tokens.ended = EndedSessions(store, TOKEN_TTL_S, Clock())
-    token, key = await tokens.issue(7, Role.STAFF, "desk"), await keys.current()
+    key = await keys.current()
+    with patch("time.time", clock):
+        token = key.sign(7, Role.STAFF, "desk")
     header, claims = f"Bearer {token}", jwt.decode(token, options={"verify_signature": False})
     assert len(claims["jti"]) == 16
 
     def forged(typ: str = "JWT", **changes: Any) -> str:
-        return f"Bearer {jwt.encode(claims | changes, key.secret, headers={'kid': key.kid, 'typ': typ})}"
+        return signed(key, typ=typ, **claims | changes)
 
     async def refusal(sent: str) -> str:
         assert tokens.known(sent) is None

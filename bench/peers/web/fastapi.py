@@ -81,5 +81,5 @@ def schema(people: People) -> str:
     return f"""{_SCHEMA.read_text()}
 INSERT INTO product VALUES ('{SKU}', '{PRODUCT_NAME}', {PRICE}, '{CURRENCY}', 1);
 INSERT INTO stock VALUES ('{SKU}', {STOCK}, 0);
-INSERT INTO signing_key VALUES ('{people.key.kid}', decode('{people.key.secret.hex()}', 'hex'));
+INSERT INTO signing_key VALUES ('{people.ring.current.kid}', decode('{people.ring.current.public.hex()}', 'hex'));
 """

@@ -84,7 +84,7 @@ class Flask:
 
 def _fill(redis: Redis, people: People) -> None:
     pipeline = redis.pipeline(transaction=False)
-    pipeline.hset(users.SIGNING_KEYS, people.key.kid, people.key.secret)
+    pipeline.hset(users.SIGNING_KEYS, people.ring.current.kid, people.ring.current.public)
     for customer in people.customers:
         user = customer.user
         pipeline.hset(

@@ -74,9 +74,9 @@ class Orders:
     async def caller(self, request: Request) -> Caller:
         """Return the customer of a request. Raises `Refused`."""
         if self._check.is_stale():
-            keys = await self._pool.fetch("SELECT kid, secret FROM signing_key")
+            keys = await self._pool.fetch("SELECT kid, public FROM signing_key")
             ended = await self._pool.fetch("SELECT id FROM ended_session")
-            self._check.learn({row["kid"]: row["secret"] for row in keys}, {row["id"] for row in ended})
+            self._check.learn({row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended})
         return self._check.caller(request.headers.get("authorization"))
 
     async def place(self, request: Request, placement: Placement) -> Response:

@@ -30,7 +30,7 @@ CREATE TABLE idempotency (
     scope text PRIMARY KEY, fingerprint text NOT NULL, status int NOT NULL, location text NOT NULL, body text NOT NULL,
     created_ms bigint NOT NULL
 );
-CREATE TABLE signing_key (kid text PRIMARY KEY, secret bytea NOT NULL);
+CREATE TABLE signing_key (kid text PRIMARY KEY, public bytea NOT NULL);
 CREATE TABLE ended_session (id text PRIMARY KEY, ended_ms bigint NOT NULL);
 
 -- `found` is NULL if the order was placed. Otherwise it is the earlier answer for this scope. An exception undoes

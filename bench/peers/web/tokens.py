@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 import jwt
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from services.shared.web.signing_keys import ALGORITHM
-from services.shared.web.tokens import AUDIENCE, ISSUER
+from services.shared.web.public_keys import ALGORITHM
+from services.shared.web.tokens import ISSUER, VERIFIED_MAX, Audience
 
 LOOK_EVERY_S = 5.0
 _CLOCK_SKEW_S = 5
-_VERIFIED_MAX = 8192
 _OPTIONS = {"require": ["exp", "iat", "sub", "aud", "iss"], "verify_exp": False, "verify_iat": False}
 
 
@@ -36,7 +36,8 @@ class Refused(Exception):
 class TokenCheck:
     """The token check of one process."""
 
-    def __init__(self, clock_s: Callable[[], float] = time.time) -> None:
+    def __init__(self, clock_s: Callable[[], float] = time.time, audience: Audience = Audience.SERVICES) -> None:
+        self._audience = audience
         self._clock_s = clock_s
         self._keys: dict[str, bytes] = {}
         self._ended: Collection[str] = frozenset()
@@ -76,9 +77,9 @@ class TokenCheck:
             key = self._keys[jwt.get_unverified_header(token)["kid"]]
             claims = jwt.decode(
                 token,
-                key,
+                Ed25519PublicKey.from_public_bytes(key),
                 algorithms=[ALGORITHM],
-                audience=AUDIENCE,
+                audience=self._audience.value,
                 issuer=ISSUER,
                 options=_OPTIONS,  # type: ignore[arg-type]
             )
@@ -88,7 +89,7 @@ class TokenCheck:
             raise Refused("invalid_token") from None
         if self._clock_s() >= good_until_s:
             raise Refused("token_expired")
-        if len(self._verified) >= _VERIFIED_MAX:
+        if len(self._verified) >= VERIFIED_MAX:
             self._verified.clear()
         self._verified[token] = (caller, good_until_s)
         return caller, good_until_s

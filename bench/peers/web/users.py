@@ -13,9 +13,10 @@ from flask import Flask, Response, request
 from redis import Redis
 
 from bench.peers.web.tokens import Caller, Refused, TokenCheck
+from services.shared.web.tokens import Audience
 
 SOCKET = "BENCH_REDIS"
-SIGNING_KEYS = "signing-keys"  # a hash: key id -> secret
+SIGNING_KEYS = "signing-keys"  # a hash: key id -> public key
 ENDED_SESSIONS = "ended-sessions"  # a set
 _encode = msgspec.json.Encoder().encode
 
@@ -28,11 +29,11 @@ def build(redis: Any) -> Flask:
     # `Any`, because the types of redis-py cover the answers for all of its settings.
 
     app = Flask(__name__)
-    check = TokenCheck()
+    check = TokenCheck(audience=Audience.USERS)
 
     def caller() -> Caller:
         if check.is_stale():
-            keys = {kid.decode(): secret for kid, secret in redis.hgetall(SIGNING_KEYS).items()}
+            keys = {kid.decode(): key for kid, key in redis.hgetall(SIGNING_KEYS).items()}
             check.learn(keys, {session.decode() for session in redis.smembers(ENDED_SESSIONS)})
         return check.caller(request.headers.get("Authorization"))
 

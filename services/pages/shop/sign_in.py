@@ -7,14 +7,13 @@ from typing import Final
 
 from aiohttp import web
 
-from services.contracts.users import AccountBody, SessionBody
+from services.contracts.users import SessionBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
 from services.pages.shop.cart import users_cart
 from services.pages.visit import Visit, own_address
 from services.pages.wording import N_
-from services.shared.web.tokens import Role
 
 
 async def show_sign_in(visit: Visit) -> View:
@@ -34,8 +33,7 @@ async def sign_in(visit: Visit) -> str:
     granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
     lines = visit.memory.guest_cart
     visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
-    visit.take_tokens(granted, Role.CUSTOMER)
-    visit.take_tokens(granted, (await visit.users.get("/v1/users/me", AccountBody)).role)
+    visit.take_tokens(granted)
     visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
     with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
         await visit.optional(visit.orders, users_cart(visit))

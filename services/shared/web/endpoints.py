@@ -155,7 +155,7 @@ _EVERYWHERE: Final = frozenset(
     {"internal", "malformed_request", "overloaded", "rate_limited", "shutting_down", "store_unavailable",
      "store_full", "outcome_unknown", "contended"}
 )  # fmt: skip
-_WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired"})  # also if it needs no token
+_WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # also if it needs no token
 _WITH_UPLOAD: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
 _WITH_BODY: Final = _WITH_UPLOAD | {"malformed_json", "invalid_body"}
 _IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency_key", "idempotency_key_reused"})
@@ -263,6 +263,7 @@ class Api:
         self.title = title
         self.description = description
         self.endpoints: list[Bound] = []
+        self.audience = tokens.audience
         self._tokens = tokens
         self._commands = commands
         self._limit = limit

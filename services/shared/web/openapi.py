@@ -17,6 +17,7 @@ from services.shared.problems import PROBLEMS, ProblemBody
 from services.shared.web.endpoints import Access, Api, Bound, Condition, Endpoint, EventStream
 from services.shared.web.etags import IF_MATCH_PATTERN
 from services.shared.web.openapi_links import links_of
+from services.shared.web.tokens import Audience
 from services.shared.web.uploads import ANY_BYTES, Media
 
 _REF: Final = "#/components/schemas/{name}"
@@ -65,6 +66,7 @@ def encoded_document(api: Api) -> bytes:
 def document(api: Api) -> dict[str, Any]:
     """Return the document of `api`, as a value for `msgspec.json.encode`."""
     schemas = _Schemas(api)
+    token = "account_token" if api.audience is Audience.USERS else "access_token"
     paths: dict[str, dict[str, Any]] = {}
     for bound in api.endpoints:
         paths.setdefault(bound.endpoint.path, {})[bound.endpoint.method.lower()] = _operation(bound, api, schemas)
@@ -84,7 +86,7 @@ def document(api: Api) -> dict[str, Any]:
                     "type": "http",
                     "scheme": "bearer",
                     "bearerFormat": "JWT",
-                    "description": "The `access_token` of `POST /v1/sessions` of the user service.",
+                    "description": f"The `{token}` of `POST /v1/sessions` of the user service.",
                 }
             },
         },

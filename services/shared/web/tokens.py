@@ -1,18 +1,20 @@
-"""Access tokens: JWTs that are valid for ten minutes. `signing_keys.py` has the keys that sign them.
+"""Access tokens: JWTs that are valid for ten minutes. `public_keys.py` has the keys that verify them.
+
+A session has two tokens, which differ only in their audience. The account token is for the user service. The access
+token is for all other services. So whoever takes one of these over, and sees its tokens, gets no account by them.
 
 Rules
 1. A token must have the expected type, algorithm, audience and issuer. The `kid` in its header only selects one of the
-   keys in the store.
+   known keys.
 2. A token that lives longer than ours is refused, and so is one from the future. Only a thief of a key makes these.
 3. Tokens of an ended session are refused. `ended_sessions.py` says how soon.
 4. A token is verified once, and then remembered until it expires. The cache has a limit, its key is the whole token
-   with the signature, and it is cleared when the keys change.
+   with the signature, and it is cleared when a key is removed.
 """
 
 from __future__ import annotations
 
 import math
-import secrets
 import time
 from collections.abc import Callable
 from enum import StrEnum
@@ -26,21 +28,28 @@ from msgspec import Struct
 from services.shared.problems import Problem
 from services.shared.store.ids import parse_id
 from services.shared.web.ended_sessions import EndedSessions
-from services.shared.web.signing_keys import ALGORITHM, CURRENT_AGE_S, OLD_KEPT_S, SigningKeys
+from services.shared.web.public_keys import ALGORITHM, PublicKeys
 
 TOKEN_TTL_S: Final = 600
 ISSUER: Final = "users"
-AUDIENCE: Final = "services"
 _TYPE: Final = "JWT"
+_WRONG_AUDIENCE: Final = "Send the account_token to the user service, and the access_token to other services"
 _CLOCK_SKEW_S: Final = 5  # how much the clocks of two machines may differ
 # A token may come from this far in the future. If the clock of the process that signs is wrong by more than the above,
 # the shop still works.
 _AHEAD_MAX_S: Final = 60
 # After this time, no process accepts a token any more, whatever its clock says.
 TOKEN_GONE_AFTER_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
-assert OLD_KEPT_S >= 2 * CURRENT_AGE_S + TOKEN_GONE_AFTER_S
-_VERIFIED_MAX: Final = 8192  # some 5 MiB. With more users in ten minutes, tokens are verified again, for 40 µs each
-_TOKEN_CHARS_MAX: Final = 4096  # our tokens have some 300
+# Some 25 MiB. With more users in ten minutes, tokens are verified again, which costs as much as a small request.
+VERIFIED_MAX: Final = 32_768
+_TOKEN_CHARS_MAX: Final = 4096  # our tokens have some 400
+
+
+class Audience(StrEnum):
+    """The services that accept a token."""
+
+    USERS = "users"
+    SERVICES = "services"
 
 
 class Role(StrEnum):
@@ -76,31 +85,17 @@ class _Claims(Struct, frozen=True):
 
 
 class Tokens:
-    """Issues and verifies access tokens. Make one per process."""
+    """Verifies the tokens of one audience. Make one per process."""
 
-    def __init__(self, keys: SigningKeys, clock_s: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, keys: PublicKeys, audience: Audience = Audience.SERVICES, clock_s: Callable[[], float] = time.time
+    ) -> None:
+        self.audience = audience
         self._keys = keys
         self._clock_s = clock_s
         self.ended = EndedSessions(keys.store, TOKEN_GONE_AFTER_S)
         self._verified: dict[str, Caller] = {}
         self._generation = 0
-
-    async def issue(self, user_id: int, role: Role, session_id: str = "") -> str:
-        """Return a new access token."""
-        key = await self._keys.current()
-        now = int(self._clock_s())
-        claims = {
-            "iss": ISSUER,
-            "aud": AUDIENCE,
-            "sub": str(user_id),
-            "role": role.value,
-            "iat": now,
-            "exp": now + TOKEN_TTL_S,
-            "jti": secrets.token_hex(8),
-        }
-        if session_id:
-            claims["sid"] = session_id
-        return jwt.encode(claims, key.secret, algorithm=ALGORITHM, headers={"kid": key.kid})
 
     def known(self, header: str | None) -> Caller | None:
         """Return the user that an Authorization header names, if memory alone proves that its token is still valid.
@@ -111,7 +106,7 @@ class Tokens:
         return caller if self._clock_s() < caller.good_until_s and self.ended.surely_lacks(caller.session_id) else None
 
     async def verify(self, header: str | None) -> Caller:
-        """Return the user that an Authorization header names. Raises `Problem` with status 401."""
+        """Return the user that an Authorization header names. Raises `Problem`: status 401, or `keys_unavailable`."""
         if header is None:
             raise _refuse("authentication_required", "Send an access token: Authorization: Bearer …")
         scheme, _, token = header.partition(" ")
@@ -124,7 +119,7 @@ class Tokens:
         caller = self._verified.get(header)
         if caller is None:
             caller = await self._verify(token)
-            if len(self._verified) >= _VERIFIED_MAX:
+            if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()  # simpler than removing the oldest, and rarely needed
             self._verified[header] = caller
         elif self._clock_s() >= caller.good_until_s:
@@ -149,14 +144,16 @@ class Tokens:
         try:
             decoded = jwt.decode(
                 token,
-                key.secret,
+                key,
                 algorithms=[ALGORITHM],
-                audience=AUDIENCE,
+                audience=self.audience.value,
                 issuer=ISSUER,
                 # The code below checks the times, with this object's clock.
                 options={"verify_exp": False, "verify_iat": False},
             )
             claims = msgspec.convert(decoded, _Claims)
+        except jwt.InvalidAudienceError:
+            raise _refuse("invalid_token", _WRONG_AUDIENCE) from None
         except (jwt.InvalidTokenError, msgspec.ValidationError):
             raise _refuse("invalid_token", "The token's signature or claims are not right") from None
         user_id = parse_id(claims.sub)

@@ -16,6 +16,7 @@ from services.tools.audit.findings import declare
 from services.tools.audit.view import View
 from services.users.email_index import EMAILS
 from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, Session, User
+from services.users.signing_keys import SIGNING_KEYS, KeyRing
 
 IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
 
@@ -28,6 +29,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     b"users/mailed/": MailedToken,
     b"users/email-change/": EmailChange,
     b"users/former-email/": EmailChange,
+    SIGNING_KEYS: KeyRing,
     ADDRESSES: ShipTo,
     NOTES: Note,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),

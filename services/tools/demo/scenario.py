@@ -169,7 +169,7 @@ class _Scenario:
             step.detail = email
         with report.step("sign in") as step:
             await customer.sign_in()
-            account = (await users.send("GET", "/v1/users/me", token=await customer.token())).body
+            account = (await users.send("GET", "/v1/users/me", token=await customer.account_token())).body
             if account["email"] != email:
                 raise DemoFailed("the access token belongs to another user")
             step.detail = f"and read the account: user {account['id']}"

@@ -46,7 +46,7 @@ class Account:
         self._chance = chance
         # 198.18.0.0/15 is reserved for tests, so these addresses belong to nobody.
         self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
-        self._access = ""
+        self._access = self._account = ""
         self._refresh = ""
         self._renew_at = 0.0
         self._renewing = asyncio.Lock()
@@ -80,6 +80,11 @@ class Account:
                 await self._renew()
         return self._access
 
+    async def account_token(self) -> str:
+        """Return a token for the user service. Renews it if it is old."""
+        await self.token()
+        return self._account
+
     async def _renew(self) -> None:
         try:
             answer = await self._users.send(
@@ -93,6 +98,7 @@ class Account:
 
     def _take(self, answer: Answer) -> None:
         self._access, self._refresh = answer.body["access_token"], answer.body["refresh_token"]
+        self._account = answer.body["account_token"]
         self.user_id = answer.body["user_id"]
         self._renew_at = time.monotonic() + self._chance.uniform(*RENEW_AFTER_S)
 

@@ -93,14 +93,14 @@ async def test_mails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
         statuses = []
         for number, person in enumerate(people):
             body = {"email": f"victim+{number}@example.com"} | ({} if headers is not None else {"password": PASSWORD})
-            statuses.append((await shop.users.post(ask, json=body, headers=headers or person.headers)).status)
+            statuses.append((await shop.users.post(ask, json=body, headers=headers or person.at_users)).status)
         assert statuses == [202] * (MAIL_ACCOUNT.free + 1) + [429]
 
 
 @pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])
 async def test_names_of_people_are_stored_unchanged(shop: Shop, name: str) -> None:
     person = await shop.register()
-    headers = {**person.headers, "If-Match": "*"}
+    headers = {**person.at_users, "If-Match": "*"}
     answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers=headers)
     assert (answer.status, (await answer.json())["name"]) == (200, name)
 
@@ -108,7 +108,7 @@ async def test_names_of_people_are_stored_unchanged(shop: Shop, name: str) -> No
 @pytest.mark.parametrize("name", ["\u200b", "\u3164", "\u2800 \ufeff", "\u3000"])
 async def test_an_invisible_name_is_refused(shop: Shop, name: str) -> None:
     ghost = await shop.customer()
-    answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers={**ghost.headers, "If-Match": "*"})
+    answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers={**ghost.at_users, "If-Match": "*"})
     await problem(answer, 422, "invalid_body")
 
 

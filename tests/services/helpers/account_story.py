@@ -22,8 +22,6 @@ from services.shared.store.audit_log import (
 )
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.web.signing_keys import SigningKeys
-from services.shared.web.tokens import Tokens
 from services.shared.work import jobs
 from services.users.erasure import FORGET_KIND
 from services.users.mail_jobs import Mailing
@@ -52,7 +50,7 @@ class AccountStory(Transcript):
         self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
         self.names: dict[str, str] = {}  # for random ids
         settings = Settings(clock_ms=lambda: self.now_ms)
-        self.users, onlooker = (UserService(store, Tokens(SigningKeys(store)), self.passwords, settings) for _ in "12")
+        self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
         onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
         self._export = onlooker.erasure.export
         self._mailing = Mailing(store, self.outbox, Throttle(store, settings.clock_ms), settings.clock_ms)

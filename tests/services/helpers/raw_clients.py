@@ -21,8 +21,8 @@ from services.shared.web.bodies import RequestBody
 from services.shared.web.endpoints import Api, Call, get, post
 from services.shared.web.in_flight import STATE, State
 from services.shared.web.runner import ServiceRunner
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Tokens
+from services.users.signing_keys import SigningKeys
 from tests.patience import PATIENCE_S
 
 

@@ -6,16 +6,20 @@ import asyncio
 import io
 import itertools
 import socket
+import time
 import uuid
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+import jwt
 import msgspec
 from aiohttp import ClientResponse, web
-from aiohttp.test_utils import TestClient, TestServer
+from aiohttp.test_utils import TestClient, TestServer, get_unused_port_socket
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import kvstore
 from services.orders.app import Settings as OrdersSettings
@@ -26,8 +30,8 @@ from services.shared.store.sessions import session_key
 from services.shared.web.client_addresses import PROXIES, Proxies
 from services.shared.web.limits import Allowance
 from services.shared.web.logs import AccessLog
-from services.shared.web.signing_keys import SigningKeys
-from services.shared.web.tokens import Role, Tokens
+from services.shared.web.public_keys import COPY_KEY
+from services.shared.web.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
 from services.users.accounts import move_role
 from services.users.app import create_app as create_users
 from services.users.credentials import read_user, write_user
@@ -36,6 +40,7 @@ from services.users.mailers import Mail
 from services.users.passwords import Passwords
 from services.users.records import Session
 from services.users.service import Settings, UserService
+from services.users.signing_keys import SigningKey, SigningKeys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program
 
@@ -48,6 +53,12 @@ class Person:
     id: int
     email: str
     token: str
+    account_token: str = ""
+
+    @property
+    def at_users(self) -> dict[str, str]:
+        """The headers for the user service. `headers` are those for the order service."""
+        return {"Authorization": f"Bearer {self.account_token}"}
 
     @property
     def headers(self) -> dict[str, str]:
@@ -126,16 +137,28 @@ class Shop:
         self.store, self.store_of_users = store, store_of_users or store
         self.users_store, self.orders_store = as_program(self.store_of_users, "users"), as_program(store, "orders")
         self._with_users = with_users
+        self._key: SigningKey | None = None
         self.clock, self.outbox = Clock(), Outbox()
         self._access_lines = io.BytesIO()
         self._access_log = AccessLog("tests", self._access_lines)
         settings = Settings(mailer=self.outbox, allowance=allowance, clock_ms=self.clock.now_ms)
         users = create_users(self.users_store, self._access_log, settings=settings)
+        users_socket = get_unused_port_socket("127.0.0.1") if with_users else None
         users[PROXIES] = Proxies(["127.0.0.1"])  # so that tests can choose the address of a client
-        self.users: TestClient[Any, Any] = TestClient(TestServer(users))
+        self.users: TestClient[Any, Any] = TestClient(_server(users, users_socket))
+        if users_socket is not None:
+            users_url = f"http://127.0.0.1:{users_socket.getsockname()[1]}"
+            orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_url=users_url)
         orders = create_orders(self.orders_store, self._access_log, settings=orders_settings)
         self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
-        self._tokens = Tokens(SigningKeys(self.store_of_users))
+
+    async def signing_key(self) -> SigningKey:
+        """Return the key that signs tokens. If no user service runs, also give its public key to the order service."""
+        if self._key is None:
+            self._key = await (
+                SigningKeys(self.store_of_users).current() if self._with_users else trusted_key(self.store)
+            )
+        return self._key
 
     async def __aenter__(self) -> Shop:
         async with AsyncExitStack() as unless_started:
@@ -172,7 +195,8 @@ class Shop:
         session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
         if session:
             await self.store_of_users.put(session_key(number, session), blank_session(number, session))
-        return Person(number, f"{role}{number}@example.com", await self._tokens.issue(number, role, session))
+        sign = partial((await self.signing_key()).sign, number, role, session)
+        return Person(number, f"{role}{number}@example.com", sign(Audience.SERVICES), sign(Audience.USERS))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
         """Return a new, signed-in user with an account. Another role than customer is given as
@@ -198,7 +222,7 @@ class Shop:
         answer = await self.users.post("/v1/sessions", json={"email": email, "password": password})
         assert answer.status == 201, await answer.text()
         session = await answer.json()
-        return Person(session["user_id"], email, session["access_token"])
+        return Person(session["user_id"], email, session["access_token"], session["account_token"])
 
     async def stock(self, staff: Person, sku: str, quantity: int, price: int = 1250, currency: str = "EUR") -> None:
         product = {"name": f"A {sku}", "price": price, "currency": currency}
@@ -228,10 +252,26 @@ class Shop:
         return 0 if record is None else int(record.value)
 
 
+def signed(key: SigningKey, *, typ: str = "JWT", **changed: Any) -> str:
+    """Return an Authorization header with a token for an admin. A claim that is changed to None is left out."""
+    now = int(time.time())
+    claims = {"iss": ISSUER, "aud": "services", "sub": "7", "role": "admin", "iat": now, "exp": now + TOKEN_TTL_S}
+    claims = {name: value for name, value in {**claims, **changed}.items() if value is not None}
+    private = Ed25519PrivateKey.from_private_bytes(key.secret)
+    return "Bearer " + jwt.encode(claims, private, "EdDSA", headers={"kid": key.kid, "typ": typ})
+
+
+async def trusted_key(store: kvstore.Client) -> SigningKey:
+    """Return a key whose tokens the order service on this store accepts, without a user service."""
+    keys = SigningKeys(store)
+    await store.put(COPY_KEY, encode(await keys.published()))
+    return await keys.current()
+
+
 async def compare_erased(store: kvstore.Client, listed: Path) -> None:
     """Compare the store with the list of erased accounts, as the user service does regularly."""
     with closing(Passwords()) as passwords:
-        service = UserService(store, Tokens(SigningKeys(store)), passwords, Settings())
+        service = UserService(store, passwords, Settings())
         await ErasedList(store, service.erasure, listed).compare()
 
 

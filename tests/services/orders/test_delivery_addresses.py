@@ -298,7 +298,7 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         paid.buyer = await paid.shop.register()
         order = await paid_for(paid)
         answer = await paid.shop.users.post(
-            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.headers
+            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.at_users
         )
         assert answer.status == 200, await answer.text()
         dates = await answer.json()

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import gzip
 import json
 import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-import jwt
 import pytest
 from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
@@ -19,9 +17,7 @@ from yarl import URL
 import kvstore
 from services.orders.app import create_app
 from services.shared.store.ids import Ids, parse_order_number
-from services.shared.web.signing_keys import ALGORITHM
-from services.shared.web.tokens import AUDIENCE, ISSUER
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.services.helpers.shop import Person, Shop, problem, signed
 
 
 @pytest.fixture
@@ -594,17 +590,8 @@ async def test_invalid_order_ids(shop: Shop, guess: str) -> None:
 
 async def test_a_stale_token_places_and_reads_nothing(shop: Shop) -> None:
     ada, order_id = await placed(shop)
-    current = await shop.store.get(b"users/signing-key-current")
-    assert current is not None
-    keys = await shop.store.get(b"users/signing-key/" + current.value)
-    assert keys is not None
     now = int(time.time())
-    stale = jwt.encode(
-        {"iss": ISSUER, "aud": AUDIENCE, "sub": str(ada.id), "role": "customer", "iat": now - 700, "exp": now - 100},
-        base64.b64decode(json.loads(keys.value)["secret"]),
-        ALGORITHM,
-        headers={"kid": current.value.decode()},
-    )
+    stale = signed(await shop.signing_key(), sub=str(ada.id), iat=now - 700, exp=now - 100).removeprefix("Bearer ")
     old = Person(ada.id, ada.email, stale)
     await problem(await shop.order(old, {"cup": 1}), 401, "token_expired")
     await problem(await shop.orders.get(f"/order/{order_id}", headers=old.headers), 401, "token_expired")

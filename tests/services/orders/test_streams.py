@@ -21,9 +21,9 @@ from services.orders.order.records import Order
 from services.shared.web import ended_sessions, in_flight
 from services.shared.web.answers import NOTES, Notes
 from services.shared.web.in_flight import STATE, State
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.streams import HEARTBEAT_S
 from services.shared.web.tokens import Caller, Role, Tokens
+from services.users.signing_keys import SigningKeys
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
@@ -155,7 +155,7 @@ async def test_a_stream_ends_with_its_session(paid: PaidShop, monkeypatch: pytes
     order = await paid.placed()
     async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as answer:
         assert (await answer.content.readline()).startswith(b"retry")
-        gone = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.headers)
+        gone = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.at_users)
         assert gone.status == 204
         async with asyncio.timeout(HEARTBEAT_S / 3):
             await answer.content.read()

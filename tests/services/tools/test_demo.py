@@ -146,6 +146,7 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
                 "orders",
                 url(addresses, "orders"),
                 tmp_path,
+                f"--users-url={users.url}",
                 "--psp-url",
                 psp.url,
                 port=orders_port,

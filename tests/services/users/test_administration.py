@@ -11,29 +11,28 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.audit_log import KEPT_S, entries_of
 from services.shared.store.owners import Service
-from services.shared.web.signing_keys import CURRENT_AGE_S, CURRENT_KEY, KEY_PREFIX, OLD_KEPT_S, SigningKeys, rotate
-from services.shared.web.tokens import TOKEN_TTL_S, Role, Tokens
+from services.shared.web.tokens import Role
 from services.users.records import erased_key, user_key
 from services.users.service import create_staff, rotate_keys
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 
 
 async def read(shop: Shop, path: str, person: Person) -> Any:
-    answer = await shop.users.get(path, headers=person.headers)
+    answer = await shop.users.get(path, headers=person.at_users)
     assert answer.status == 200, await answer.text()
     return await answer.json()
 
 
 async def give(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
-    return await shop.users.put(f"/v1/users/{user_id}/role", json={"role": role}, headers=admin.headers)
+    return await shop.users.put(f"/v1/users/{user_id}/role", json={"role": role}, headers=admin.at_users)
 
 
 async def block(shop: Shop, admin: Person, user_id: int, reason: str = "fraud") -> Any:
-    return await shop.users.put(f"/v1/users/{user_id}/block", json={"reason": reason}, headers=admin.headers)
+    return await shop.users.put(f"/v1/users/{user_id}/block", json={"reason": reason}, headers=admin.at_users)
 
 
 async def is_signed_in(shop: Shop, person: Person) -> bool:
-    return bool((await shop.users.get("/v1/users/me", headers=person.headers)).status == 200)
+    return bool((await shop.users.get("/v1/users/me", headers=person.at_users)).status == 200)
 
 
 # --- finding ----------------------------------------------------------------------------------------------------------
@@ -55,7 +54,7 @@ async def test_staff_find_accounts(shop: Shop) -> None:
     assert (one["email"], one["is_blocked"]) == (people[0].email, False)
     assert "password" not in str(one)
     for query in ("email=a&role=staff", "email=", "role=god", "limit=0"):
-        await problem(await shop.users.get(f"/v1/users?{query}", headers=staff.headers), 400, "invalid_parameter")
+        await problem(await shop.users.get(f"/v1/users?{query}", headers=staff.at_users), 400, "invalid_parameter")
 
 
 async def test_each_role_has_its_rights(shop: Shop) -> None:
@@ -63,13 +62,13 @@ async def test_each_role_has_its_rights(shop: Shop) -> None:
     users = shop.users
     for path in ("/v1/users", f"/v1/users/{ada.id}", "/v1/audit"):
         await problem(await users.get(path), 401, "authentication_required")
-        await problem(await users.get(path, headers=ada.headers), 403, "forbidden")
+        await problem(await users.get(path, headers=ada.at_users), 403, "forbidden")
     for person in (ada, staff):
         await problem(await give(shop, person, ada.id, "admin"), 403, "forbidden")
         await problem(await block(shop, person, ada.id), 403, "forbidden")
         for path in (f"/v1/users/{ada.id}/block", f"/v1/users/{ada.id}/sessions"):
-            await problem(await users.delete(path, headers=person.headers), 403, "forbidden")
-    await problem(await users.get("/v1/audit", headers=staff.headers), 403, "forbidden")
+            await problem(await users.delete(path, headers=person.at_users), 403, "forbidden")
+    await problem(await users.get("/v1/audit", headers=staff.at_users), 403, "forbidden")
 
 
 # --- roles ------------------------------------------------------------------------------------------------------------
@@ -100,7 +99,7 @@ async def test_there_is_always_an_admin(shop: Shop) -> None:
     left = second if answers[1].status == 200 else first
     await problem(await give(shop, left, left.id, "staff"), 409, "last_admin")
     await problem(await block(shop, left, left.id), 409, "admin_account")
-    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=left.headers)
+    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=left.at_users)
     await problem(erasure, 409, "admin_account")
     assert [one["id"] for one in (await read(shop, "/v1/users?role=admin", left))["data"]] == [left.id]
 
@@ -136,7 +135,7 @@ async def test_a_blocked_account_cannot_sign_in_until_it_is_unblocked(shop: Shop
     await problem(await give(shop, admin, ada.id, "admin"), 403, "account_blocked")
     shown = await read(shop, f"/v1/users/{ada.id}", admin)
     assert (shown["is_blocked"], shown["blocked_reason"]) == (True, "fraud")
-    assert (await shop.users.delete(f"/v1/users/{ada.id}/block", headers=admin.headers)).status == 200
+    assert (await shop.users.delete(f"/v1/users/{ada.id}/block", headers=admin.at_users)).status == 200
     ada = await shop.sign_in(ada.email)
     actions = [one["action"] for one in (await read(shop, "/v1/users/me/activity", ada))["data"]]
     assert actions == [
@@ -151,7 +150,7 @@ async def test_a_blocked_account_cannot_sign_in_until_it_is_unblocked(shop: Shop
     seen = (await read(shop, "/v1/users/me/activity", ada))["data"][4]
     assert (seen["by_me"], seen["address"], seen["user_agent"]) == (False, "", "")  # the address of staff is not shown
     for path in ("/v1/users/7/block",):
-        await problem(await shop.users.delete(path, headers=admin.headers), 404, "not_found")
+        await problem(await shop.users.delete(path, headers=admin.at_users), 404, "not_found")
     await problem(await block(shop, admin, 7), 404, "not_found")
     found = await problem(await block(shop, admin, ada.id, ""), 422, "invalid_body")
     assert found["errors"][0]["pointer"] == "/reason"
@@ -173,10 +172,10 @@ async def test_a_user_who_signs_in_while_being_blocked_gets_no_session(shop: Sho
 
 async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
-    answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.headers)
+    answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
     assert await answer.json() == {"ended": 1}
     assert not await is_signed_in(shop, ada)
-    answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.headers)
+    answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
     assert await answer.json() == {"ended": 0}
 
 
@@ -186,7 +185,12 @@ async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
 async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
-    headers = {**admin.headers, "X-Forwarded-For": "203.0.113.7", "X-Request-Id": "trace-0123", "User-Agent": "Browser"}
+    headers = {
+        **admin.at_users,
+        "X-Forwarded-For": "203.0.113.7",
+        "X-Request-Id": "trace-0123",
+        "User-Agent": "Browser",
+    }
     await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff"}, headers=headers)
     await shop.users.post("/v1/sessions", json={"email": "nobody@example.com", "password": "guess"})
     page = await read(shop, "/v1/audit?limit=2", admin)
@@ -216,48 +220,11 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
 # --- keys and ids -----------------------------------------------------------------------------------------------------
 
 
-async def test_after_a_rotation_the_old_key_is_valid_until_its_tokens_expire(store: kvstore.Client) -> None:
-    now_s = 1000.0
-    signer, verifier = (Tokens(SigningKeys(store, lambda: now_s)) for _ in range(2))
-    old = await signer.issue(7, Role.CUSTOMER)
-    first = (await store.range(prefix=KEY_PREFIX)).records[0]
-    await asyncio.gather(rotate(store), rotate(store))
-    records = (await store.range(prefix=KEY_PREFIX)).records
-    current = await store.get(CURRENT_KEY)
-    assert current is not None
-    assert len(records) == 3
-    assert [record.key for record in records if not record.lease] == [KEY_PREFIX + current.value]
-    for record in records:
-        if record.lease:
-            assert (await store.lease_status(record.lease)).ttl_ms == OLD_KEPT_S * 1000 > TOKEN_TTL_S * 1000
-    now_s += CURRENT_AGE_S + 1
-    new = await signer.issue(8, Role.CUSTOMER)
-    assert (await verifier.verify(f"Bearer {new}")).user_id == 8
-    assert (await verifier.verify(f"Bearer {old}")).user_id == 7
-    # The lease ends. A process that only verifies tokens also notices that.
-    now_s += CURRENT_AGE_S + 1
-    fresh = Tokens(SigningKeys(store, lambda: now_s))
-    await fresh.verify(f"Bearer {old}")
-    await store.revoke_lease(next(record.lease for record in records if record.key == first.key))
-    now_s += CURRENT_AGE_S + 1
-    again = Tokens(fresh._keys)
-    with pytest.raises(Problem):
-        await again.verify(f"Bearer {old}")
-
-
-async def test_a_stolen_key_can_be_dropped_at_once(store: kvstore.Client) -> None:
-    old = await Tokens(SigningKeys(store)).issue(7, Role.CUSTOMER)
-    await rotate(store, drop_old=True)
-    with pytest.raises(Problem):
-        await Tokens(SigningKeys(store)).verify(f"Bearer {old}")
-    assert len((await store.range(prefix=KEY_PREFIX)).records) == 1
-
-
 @pytest.mark.parametrize(("drop_old", "said"), [(False, "kept until their tokens have expired"), (True, "deleted")])
 async def test_a_rotation_is_in_the_audit_log(shop: Shop, drop_old: bool, said: str) -> None:
     admin = await shop.register(Role.ADMIN)
     kid = await rotate_keys(shop.store, drop_old=drop_old)
-    page = await (await shop.users.get("/v1/audit?user=0", headers=admin.headers)).json()
+    page = await (await shop.users.get("/v1/audit?user=0", headers=admin.at_users)).json()
     (entry,) = page["data"]
     assert (entry["action"], entry["actor"], entry["subject"]) == ("signing_keys_rotated", None, None)
     assert (entry["user_agent"], entry["details"]) == ("python -m services", {"key": kid, "old_keys": said})

@@ -63,24 +63,24 @@ async def someone_with_everything(shop: Shop) -> Person:
     credentials = {"email": body["email"], "password": PASSWORD}
     answer = await shop.users.post("/v1/sessions", json=credentials, headers=from_home)
     session = await answer.json()
-    ada = Person(session["user_id"], str(body["email"]), session["access_token"])
-    assert (await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.headers)).status == 201
+    ada = Person(session["user_id"], str(body["email"]), session["access_token"], session["account_token"])
+    assert (await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.at_users)).status == 201
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
     await shop.outbox.next("password-reset")
     change = {"email": "countess@lovelace.example", "password": PASSWORD}
-    assert (await shop.users.post(f"{ME}/email", json=change, headers=ada.headers)).status == 202
+    assert (await shop.users.post(f"{ME}/email", json=change, headers=ada.at_users)).status == 202
     await shop.outbox.next("email-change")
     return ada
 
 
 async def erase(shop: Shop, person: Person, password: str = PASSWORD) -> Any:
-    return await shop.users.post(f"{ME}/erasure", json={"password": password}, headers=person.headers)
+    return await shop.users.post(f"{ME}/erasure", json={"password": password}, headers=person.at_users)
 
 
 async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
     ada = await someone_with_everything(shop)
     await shop.register()  # another user
-    answer = await shop.users.get(f"{ME}/export", headers=ada.headers)
+    answer = await shop.users.get(f"{ME}/export", headers=ada.at_users)
     assert answer.headers["Content-Disposition"].startswith("attachment")
     found = await answer.json()
     account = found["account"]
@@ -116,7 +116,7 @@ async def test_an_export_lists_the_addresses_that_tried_passwords(shop: Shop) ->
     for person, address in ((ada, "203.0.113.66"), (ada, "203.0.113.66"), (ada, "203.0.113.67"), (bob, HERE)):
         guess = {"email": person.email, "password": "guess"}
         assert (await shop.users.post("/v1/sessions", json=guess, headers={"X-Forwarded-For": address})).status == 401
-    found = await (await shop.users.get(f"{ME}/export", headers=ada.headers)).json()
+    found = await (await shop.users.get(f"{ME}/export", headers=ada.at_users)).json()
     levels = {(one["rule"], one["address"]): round(one["level"]) for one in found["attempts"]}
     assert levels == {
         ("sign-in-account-address", "203.0.113.66"): 2,
@@ -151,7 +151,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     ]
     assert job.due_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
     assert by_ms == job.due_ms + Retention().orders_s * 1000
-    await problem(await shop.users.get(ME, headers=ada.headers), 401, "invalid_token")
+    await problem(await shop.users.get(ME, headers=ada.at_users), 401, "invalid_token")
     again = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
     await problem(again, 401, "wrong_credentials")
 
@@ -169,14 +169,14 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
     origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_of(Service.USERS))}
     assert origins == {entry.id for entry in entries if entry.subject != ada.id}
-    assert (await shop.users.get(ME, headers=bob.headers)).status == 200
+    assert (await shop.users.get(ME, headers=bob.at_users)).status == 200
 
 
 async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     """The log of an admin's actions does not belong to the user, so erasure does not delete it."""
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
-    from_office = {**admin.headers, "X-Forwarded-For": HERE, "User-Agent": "office"}
+    from_office = {**admin.at_users, "X-Forwarded-For": HERE, "User-Agent": "office"}
     answer = await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff"}, headers=from_office)
     assert answer.status == 200, await answer.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
@@ -215,7 +215,7 @@ async def test_an_address_that_is_added_during_erasure_does_not_stay(shop: Shop)
     ada = await shop.register()
 
     async def add() -> Any:
-        return await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.headers)
+        return await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.at_users)
 
     erased, *_ = await asyncio.gather(erase(shop, ada), *(add() for _ in range(8)))
     assert erased.status == 200

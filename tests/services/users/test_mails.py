@@ -18,7 +18,7 @@ async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:
     assert (await shop.users.post("/v1/users", json=body)).status == 201
     stranger = await shop.sign_in("victim@example.com")
     change = {"password": PASSWORD, "email": "another.victim@example.com"}
-    assert (await shop.users.post("/v1/users/me/email", json=change, headers=stranger.headers)).status == 202
+    assert (await shop.users.post("/v1/users/me/email", json=change, headers=stranger.at_users)).status == 202
     assert (await shop.users.post("/v1/password-resets", json={"email": stranger.email})).status == 202
     await shop.store.txn(success=[mail_job(NOTICE_PASSWORD, stranger.id)])
     for kind in ("email-change", "password-reset", "password-changed"):

@@ -37,7 +37,7 @@ async def test_an_action_with_the_old_password_fails(
         return checked
 
     monkeypatch.setattr(Credentials, "confirm", confirm_and_be_late)
-    await problem(await shop.users.post(path, json=body, headers=ada.headers), 403, "wrong_password")
+    await problem(await shop.users.post(path, json=body, headers=ada.at_users), 403, "wrong_password")
     stored = await stored_user(shop.store, await shop.store.get(user_key(ada.id)))
     assert stored is not None
     assert stored.user.password_hash == "of another one"

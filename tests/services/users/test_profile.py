@@ -17,11 +17,11 @@ HOME = {"name": "Ada", "line1": "12 St James's Square", "city": "London", "count
 
 
 async def tag(shop: Shop, person: Person, path: str = ME) -> str:
-    return str((await shop.users.get(path, headers=person.headers)).headers["ETag"])
+    return str((await shop.users.get(path, headers=person.at_users)).headers["ETag"])
 
 
 async def patch(shop: Shop, person: Person, body: Any, if_match: str | None) -> Any:
-    headers = person.headers if if_match is None else {**person.headers, "If-Match": if_match}
+    headers = person.at_users if if_match is None else {**person.at_users, "If-Match": if_match}
     return await shop.users.patch(ME, json=body, headers=headers)
 
 
@@ -40,9 +40,9 @@ async def test_a_profile_changes_only_if_the_client_has_its_latest_version(shop:
     await problem(await patch(shop, ada, {"age": 37}, None), 428, "precondition_required")
     await problem(await patch(shop, ada, {"age": 37}, "x"), 400, "malformed_request")
     assert (await patch(shop, ada, {"age": 37, "name": None}, "*")).status == 200
-    me = await (await shop.users.get(ME, headers=ada.headers)).json()
+    me = await (await shop.users.get(ME, headers=ada.at_users)).json()
     assert (me["name"], me["age"]) == ("Augusta", 37)
-    assert await (await shop.users.get(f"/user/{ada.id}", headers=ada.headers)).json() == {
+    assert await (await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)).json() == {
         "id": ada.id, "name": "Augusta", "age": 37,
     }  # fmt: skip
 
@@ -73,23 +73,23 @@ async def test_changes_at_once(shop: Shop) -> None:
     assert sorted(answer.status for answer in answers) == [200, 412, 412, 412, 412]
     answers = await asyncio.gather(patch(shop, ada, {"age": 7}, "*"), patch(shop, ada, {"name": "Both"}, "*"))
     assert [answer.status for answer in answers] == [200, 200]
-    me = await (await shop.users.get(ME, headers=ada.headers)).json()
+    me = await (await shop.users.get(ME, headers=ada.at_users)).json()
     assert (me["name"], me["age"]) == ("Both", 7)
 
 
 async def test_requests_with_the_token_of_an_erased_account_fail(shop: Shop) -> None:
     ghost = await shop.customer()
     await problem(await patch(shop, ghost, {"age": 7}, "*"), 404, "not_found")
-    await problem(await shop.users.get(ME, headers=ghost.headers), 404, "not_found")
-    await problem(await shop.users.post(f"{ME}/addresses", json=HOME, headers=ghost.headers), 404, "not_found")
-    await problem(await shop.users.get(f"{ME}/export", headers=ghost.headers), 404, "not_found")
+    await problem(await shop.users.get(ME, headers=ghost.at_users), 404, "not_found")
+    await problem(await shop.users.post(f"{ME}/addresses", json=HOME, headers=ghost.at_users), 404, "not_found")
+    await problem(await shop.users.get(f"{ME}/export", headers=ghost.at_users), 404, "not_found")
 
 
 # --- postal addresses -------------------------------------------------------------------------------------------------
 
 
 async def add(shop: Shop, person: Person, **change: Any) -> Any:
-    return await shop.users.post(f"{ME}/addresses", json={**HOME, **change}, headers=person.headers)
+    return await shop.users.post(f"{ME}/addresses", json={**HOME, **change}, headers=person.at_users)
 
 
 async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> None:
@@ -102,15 +102,15 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     assert (home["line2"], home["region"], home["phone"]) == ("", "", "")
     shop.clock.ahead_s = 1
     office = await (await add(shop, ada, line1="1 Lombard Street", phone="+44 20 7946 0000")).json()
-    listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.headers)).json()
+    listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
     assert [one["id"] for one in listed["data"]] == [office["id"], home["id"]]  # newest first
     read = await tag(shop, ada, path)
-    known = await shop.users.get(path, headers={**ada.headers, "If-None-Match": read})
+    known = await shop.users.get(path, headers={**ada.at_users, "If-None-Match": read})
     assert known.status == 304
 
     moved = {**HOME, "line1": "St James's Square"}
-    await problem(await shop.users.put(path, json=moved, headers=ada.headers), 428, "precondition_required")
-    headers = {**ada.headers, "If-Match": read}
+    await problem(await shop.users.put(path, json=moved, headers=ada.at_users), 428, "precondition_required")
+    headers = {**ada.at_users, "If-Match": read}
     answer = await shop.users.put(path, json=moved, headers=headers)
     assert (await answer.json())["line1"] == "St James's Square"
     assert (await answer.json())["created_at"] == home["created_at"]
@@ -118,12 +118,12 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     await problem(await shop.users.delete(path, headers=headers), 412, "precondition_failed")
 
     for method in (shop.users.get, shop.users.delete):
-        await problem(await method(path, headers=bob.headers), 404, "not_found")
-    headers = {**bob.headers, "If-Match": "*"}
+        await problem(await method(path, headers=bob.at_users), 404, "not_found")
+    headers = {**bob.at_users, "If-Match": "*"}
     await problem(await shop.users.put(path, json=moved, headers=headers), 404, "not_found")
-    answers = await asyncio.gather(*(shop.users.delete(path, headers=ada.headers) for _ in range(2)))
+    answers = await asyncio.gather(*(shop.users.delete(path, headers=ada.at_users) for _ in range(2)))
     assert sorted(answer.status for answer in answers) == [204, 404]
-    listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.headers)).json()
+    listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
     assert listed == {"data": [office], "has_more": False, "next_cursor": None}
 
 
@@ -135,9 +135,9 @@ async def test_the_number_of_addresses_is_bounded_even_for_simultaneous_requests
     assert sorted(answer.status for answer in answers) == [201, 201, 409, 409]
     await problem(await add(shop, ada), 409, "too_many_addresses")
     assert len((await shop.store.range(prefix=addresses_of(ada.id))).records) == ADDRESSES_MAX
-    first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.headers)).json()
+    first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.at_users)).json()
     rest = f"{ME}/addresses?limit=15&starting_after={first['next_cursor']}"
-    second = await (await shop.users.get(rest, headers=ada.headers)).json()
+    second = await (await shop.users.get(rest, headers=ada.at_users)).json()
     assert len({one["id"] for one in itertools.chain(first["data"], second["data"])}) == ADDRESSES_MAX
 
 
@@ -169,14 +169,14 @@ async def test_a_user_sees_only_the_activity_of_the_own_account(shop: Shop) -> N
     wrong = {"email": ada.email, "password": "guess"}
     assert (await shop.users.post("/v1/sessions", json=wrong, headers=here)).status == 401
     await patch(shop, ada, {"age": 37}, "*")
-    answer = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.headers)
+    answer = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.at_users)
     page = await answer.json()
     assert [(one["action"], one["by_me"]) for one in page["data"]] == [
         ("profile_changed", True),
         ("sign_in_failed", False),
     ]
     assert (page["data"][1]["address"], page["data"][1]["user_agent"]) == ("203.0.113.7", "A browser")
-    rest = await shop.users.get(f"{ME}/activity?starting_after={page['next_cursor']}", headers=ada.headers)
+    rest = await shop.users.get(f"{ME}/activity?starting_after={page['next_cursor']}", headers=ada.at_users)
     assert [one["action"] for one in (await rest.json())["data"]] == ["signed_in", "registered"]
-    other = await (await shop.users.get(f"{ME}/activity", headers=bob.headers)).json()
+    other = await (await shop.users.get(f"{ME}/activity", headers=bob.at_users)).json()
     assert [one["action"] for one in other["data"]] == ["signed_in", "registered"]

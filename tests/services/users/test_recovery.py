@@ -32,7 +32,7 @@ async def sign_in_status(shop: Shop, email: str, password: str) -> int:
 
 async def change(shop: Shop, person: Person, old: str, new: str) -> Any:
     body = {"old_password": old, "new_password": new}
-    return await shop.users.post("/v1/users/me/password", json=body, headers=person.headers)
+    return await shop.users.post("/v1/users/me/password", json=body, headers=person.at_users)
 
 
 async def ask_reset(shop: Shop, email: str, **headers: str) -> Any:
@@ -55,8 +55,8 @@ async def test_a_password_change_ends_the_other_sessions(shop: Shop) -> None:
     ada = await shop.register()
     other = await shop.sign_in(ada.email)
     assert (await change(shop, ada, PASSWORD, NEW)).status == 204
-    assert (await shop.users.get("/v1/users/me", headers=ada.headers)).status == 200
-    await problem(await shop.users.get("/v1/users/me", headers=other.headers), 401, "invalid_token")
+    assert (await shop.users.get("/v1/users/me", headers=ada.at_users)).status == 200
+    await problem(await shop.users.get("/v1/users/me", headers=other.at_users), 401, "invalid_token")
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, ada.email, NEW) == 201
     assert (await shop.outbox.next("password-changed")).to == ada.email
@@ -73,7 +73,7 @@ async def test_refused_password_changes(shop: Shop) -> None:
     assert found["errors"][0]["pointer"] == "/new_password"
     ghost = await shop.customer()
     await problem(await change(shop, ghost, PASSWORD, NEW), 404, "not_found")
-    activity = await (await shop.users.get("/v1/users/me/activity", headers=ada.headers)).json()
+    activity = await (await shop.users.get("/v1/users/me/activity", headers=ada.at_users)).json()
     assert [one["action"] for one in activity["data"]] == ["password_wrong", "signed_in", "registered"]
 
 
@@ -109,7 +109,7 @@ async def test_a_forgotten_password(shop: Shop) -> None:
     stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
     assert token.rpartition(".")[2].encode() not in stored
     assert (await complete(shop, token)).status == 204
-    await problem(await shop.users.get("/v1/users/me", headers=ada.headers), 401, "invalid_token")
+    await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, ada.email, NEW) == 201
     found = await problem(await complete(shop, token, PASSWORD), 422, "invalid_mail_token")
@@ -215,11 +215,11 @@ async def test_an_outdated_mail_is_not_sent(shop: Shop) -> None:
 
 async def ask_email(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
     body = {"email": email, "password": password}
-    return await shop.users.post("/v1/users/me/email", json=body, headers=person.headers)
+    return await shop.users.post("/v1/users/me/email", json=body, headers=person.at_users)
 
 
 async def confirm(shop: Shop, person: Person, token: str) -> Any:
-    return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.headers)
+    return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.at_users)
 
 
 async def test_an_email_changes_after_the_new_address_is_confirmed(shop: Shop) -> None:
@@ -228,10 +228,10 @@ async def test_an_email_changes_after_the_new_address_is_confirmed(shop: Shop) -
     assert (await ask_email(shop, ada, "Countess@Example.com")).status == 202
     mail = await shop.outbox.next("email-change")
     assert mail.to == "Countess@Example.com"
-    me = await (await shop.users.get("/v1/users/me", headers=ada.headers)).json()
+    me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
     assert me["email"] == ada.email
     assert (await confirm(shop, ada, mail.token)).status == 204
-    me = await (await shop.users.get("/v1/users/me", headers=ada.headers)).json()
+    me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
     assert me["email"] == "Countess@Example.com"
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, "countess@example.com", PASSWORD) == 201

@@ -15,10 +15,10 @@ from services.shared.store.owners import Service
 from services.shared.store.sessions import sessions_of
 from services.shared.web import tracing
 from services.shared.web.ended_sessions import AGE_MAX_S, ALL_EVERY_S, ENDED, POLL_EVERY_S, EndedSessions, ended_key
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Role, Tokens
 from services.users.passwords import Passwords
 from services.users.sessions import GRACE_S, IDLE_S, LIFE_S, SESSIONS_MAX
+from services.users.signing_keys import SigningKeys
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
@@ -33,7 +33,7 @@ async def sign_in(shop: Shop, email: str, **headers: str) -> dict[str, Any]:
 
 
 def bearer(session: dict[str, Any]) -> dict[str, str]:
-    return {"Authorization": f"Bearer {session['access_token']}"}
+    return {"Authorization": f"Bearer {session['account_token']}"}
 
 
 async def refresh(shop: Shop, token: str, **headers: str) -> Any:
@@ -52,7 +52,7 @@ async def is_signed_in(shop: Shop, session: dict[str, Any]) -> bool:
 
 
 async def listed(shop: Shop, person: Person) -> list[dict[str, Any]]:
-    answer = await shop.users.get("/v1/sessions", headers=person.headers)
+    answer = await shop.users.get("/v1/sessions", headers=person.at_users)
     assert answer.status == 200, await answer.text()
     data: list[dict[str, Any]] = (await answer.json())["data"]
     return data
@@ -65,7 +65,8 @@ async def test_a_refresh_token_can_be_used_once_and_gives_a_new_one(shop: Shop) 
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     assert set(first) == {
-        "access_token", "token_type", "expires_in", "user_id", "refresh_token", "refresh_expires_in", "session_id",
+        "access_token", "account_token", "role", "token_type", "expires_in", "user_id", "refresh_token",
+        "refresh_expires_in", "session_id",
     }  # fmt: skip
     assert first["refresh_expires_in"] in (IDLE_S - 1, IDLE_S)
     second = await refreshed(shop, first["refresh_token"])
@@ -122,7 +123,7 @@ async def test_a_reused_token_ends_its_session(shop: Shop, how: str) -> None:
         await problem(await refresh(shop, session["refresh_token"]), 401, "invalid_refresh_token")
         assert not await is_signed_in(shop, session)
     assert [one["id"] for one in await listed(shop, ada)] != []  # other sessions go on
-    answer = await shop.users.get("/v1/users/me/activity", headers=ada.headers)
+    answer = await shop.users.get("/v1/users/me/activity", headers=ada.at_users)
     assert (await answer.json())["data"][0]["action"] == "refresh_token_reused"
 
 
@@ -204,9 +205,9 @@ async def test_sessions_are_listed_and_ended_one_by_one(shop: Shop) -> None:
     assert sessions[0]["user_agent"].startswith("Firefox")
     assert sessions[0]["created_at"] <= sessions[0]["last_used_at"] < sessions[0]["expires_at"]
     url = f"/v1/sessions/{phone['session_id']}"
-    await problem(await shop.users.delete(url, headers=bob.headers), 404, "not_found")
-    await problem(await shop.users.delete("/v1/sessions/x", headers=ada.headers), 404, "not_found")
-    answers = await asyncio.gather(*(shop.users.delete(url, headers=ada.headers) for _ in range(3)))
+    await problem(await shop.users.delete(url, headers=bob.at_users), 404, "not_found")
+    await problem(await shop.users.delete("/v1/sessions/x", headers=ada.at_users), 404, "not_found")
+    answers = await asyncio.gather(*(shop.users.delete(url, headers=ada.at_users) for _ in range(3)))
     assert sorted(answer.status for answer in answers) == [204, 404, 404]
     assert not await is_signed_in(shop, phone)
     await problem(await refresh(shop, phone["refresh_token"]), 401, "invalid_refresh_token")
@@ -216,7 +217,7 @@ async def test_sessions_are_listed_and_ended_one_by_one(shop: Shop) -> None:
 async def test_the_audit_log_names_each_ended_session(shop: Shop) -> None:
     ada = await shop.register()
     phone, stolen = [await sign_in(shop, ada.email) for _ in range(2)]
-    assert (await shop.users.delete(f"/v1/sessions/{phone['session_id']}", headers=ada.headers)).status == 204
+    assert (await shop.users.delete(f"/v1/sessions/{phone['session_id']}", headers=ada.at_users)).status == 204
     for token in (stolen["refresh_token"], (await refreshed(shop, stolen["refresh_token"]))["refresh_token"]):
         await refreshed(shop, token)
     await problem(await refresh(shop, stolen["refresh_token"]), 401, "refresh_token_reused")
@@ -229,21 +230,21 @@ async def test_the_audit_log_names_each_ended_session(shop: Shop) -> None:
 
 async def test_signing_out(shop: Shop) -> None:
     ada = await shop.register()
-    assert (await shop.users.delete("/v1/sessions/current", headers=ada.headers)).status == 204
-    await problem(await shop.users.get("/v1/users/me", headers=ada.headers), 401, "invalid_token")
+    assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
+    await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
     await problem(await shop.users.delete("/v1/sessions/current"), 401, "authentication_required")
     nobody = await shop.customer()  # a token without a session
-    await problem(await shop.users.delete("/v1/sessions/current", headers=nobody.headers), 404, "not_found")
+    await problem(await shop.users.delete("/v1/sessions/current", headers=nobody.at_users), 404, "not_found")
 
 
 async def test_a_user_can_end_all_other_sessions(shop: Shop) -> None:
     ada = await shop.register()
     others = [await sign_in(shop, ada.email) for _ in range(2)]
-    answers = await asyncio.gather(*(shop.users.delete("/v1/sessions", headers=ada.headers) for _ in range(2)))
+    answers = await asyncio.gather(*(shop.users.delete("/v1/sessions", headers=ada.at_users) for _ in range(2)))
     assert sorted([(await answer.json())["ended"] for answer in answers]) == [0, 2]
     for session in others:
         assert not await is_signed_in(shop, session)
-    assert (await shop.users.get("/v1/users/me", headers=ada.headers)).status == 200
+    assert (await shop.users.get("/v1/users/me", headers=ada.at_users)).status == 200
 
 
 async def test_a_session_ends_by_itself(shop: Shop) -> None:
@@ -295,10 +296,10 @@ async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
 
 async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store: kvstore.Client) -> None:
     now_s = 100.0
-    tokens = Tokens(SigningKeys(store))
+    tokens, key = Tokens(SigningKeys(store)), await SigningKeys(store).current()
     tokens.ended = EndedSessions(store, 600.0, lambda: now_s)
-    header = f"Bearer {await tokens.issue(7, Role.CUSTOMER, 'a' * 32)}"
-    other = f"Bearer {await tokens.issue(7, Role.CUSTOMER, 'b' * 32)}"
+    header = f"Bearer {key.sign(7, Role.CUSTOMER, 'a' * 32)}"
+    other = f"Bearer {key.sign(7, Role.CUSTOMER, 'b' * 32)}"
     assert (await tokens.verify(header)).session_id == "a" * 32
     await store.put(ended_key("a" * 32, now_ms()), b"")  # as another process would do it
     now_s += POLL_EVERY_S - 0.1
@@ -313,7 +314,7 @@ async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store:
 
 async def test_every_service_refuses_an_ended_sessions_token(shop: Shop) -> None:
     ada = await shop.register()
-    assert (await shop.users.delete("/v1/sessions/current", headers=ada.headers)).status == 204
+    assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
     await problem(await shop.orders.get("/v1/orders/7", headers=ada.headers), 401, "invalid_token")
 
 
@@ -378,7 +379,8 @@ async def test_signing_in_asks_the_store_four_times_whether_it_succeeds_or_not(s
         headers = {"X-Forwarded-For": address, "traceparent": TRACE}
         body = {"email": email, "password": password}
         assert (await shop.users.post("/v1/sessions", json=body, headers=headers)).status == status
-        assert asked == ["_read", "_read", "_write", "_write"], (email, password)
+        assert asked[:4] == ["_read", "_read", "_write", "_write"], (email, password)
+        assert asked[4:] == (["_read"] if status == 201 else []), "only a success reads the signing key"
 
 
 async def test_simultaneous_sign_ins_succeed_and_leave_no_count_of_attempts(shop: Shop) -> None:
@@ -399,7 +401,7 @@ async def test_a_sign_in_fails_if_the_password_changes_during_the_check(
         is_right = await verify(self, password_hash, password)
         monkeypatch.setattr(Passwords, "verify", verify)
         body = {"old_password": PASSWORD, "new_password": "another good password"}
-        changed = await shop.users.post("/v1/users/me/password", json=body, headers=ada.headers)
+        changed = await shop.users.post("/v1/users/me/password", json=body, headers=ada.at_users)
         assert changed.status == 204
         return is_right
 

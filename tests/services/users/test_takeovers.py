@@ -36,10 +36,10 @@ async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop)
         return await change(shop, ada, PASSWORD, NEW)
 
     async def end_sessions(ada: Person) -> Any:
-        return await shop.users.delete("/v1/sessions", headers=ada.headers)
+        return await shop.users.delete("/v1/sessions", headers=ada.at_users)
 
     async def be_signed_out(ada: Person) -> Any:
-        return await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.headers)
+        return await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
 
     async def get_a_role(ada: Person) -> Any:
         return await give(shop, admin, ada.id, "staff")

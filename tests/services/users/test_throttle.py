@@ -217,7 +217,7 @@ async def test_mails_for_one_account(shop: Shop, email: str) -> None:
 async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -> None:
     """A thief with a stolen access token must not be able to guess the password."""
     ada = await shop.register()
-    headers = {**ada.headers, "X-Forwarded-For": "203.0.113.66"}
+    headers = {**ada.at_users, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
     answers = [
         await shop.users.post("/v1/users/me/password", json=body, headers=headers) for _ in range(SIGN_IN_PAIR.free + 2)

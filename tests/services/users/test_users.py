@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
-import time
 from typing import Any
 
 import argon2
-import jwt
 import msgspec
 import pytest
 from yarl import URL
 
 from services.shared.problems import Problem
-from services.shared.web.signing_keys import ALGORITHM, CURRENT_KEY, SigningKeys
-from services.shared.web.tokens import AUDIENCE, ISSUER, TOKEN_TTL_S, Role, Tokens
 from services.users.credentials import read_user, stored_user, write_user
 from services.users.emails import normalise_email
 from services.users.passwords import HASHING_MAX, PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN, Passwords, check_length
@@ -51,13 +46,13 @@ async def test_register_sign_in_read_self(shop: Shop) -> None:
 
     ada = await shop.sign_in(" aDa@example.COM ")
     assert ada.id == account["id"]
-    answer = await shop.users.get("/v1/users/me", headers=ada.headers)
+    answer = await shop.users.get("/v1/users/me", headers=ada.at_users)
     assert answer.status == 200
     assert await answer.json() == account
-    again = await shop.users.get("/v1/users/me", headers={**ada.headers, "If-None-Match": answer.headers["ETag"]})
+    again = await shop.users.get("/v1/users/me", headers={**ada.at_users, "If-None-Match": answer.headers["ETag"]})
     assert again.status == 304
 
-    answer = await shop.users.get(f"/user/{ada.id}", headers=ada.headers)
+    answer = await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)
     assert await answer.json() == {"id": ada.id, "name": "Ada", "age": 36}
 
 
@@ -206,19 +201,19 @@ async def test_another_users_account_is_not_found(shop: Shop) -> None:
     unknown = max(ada.id, bob.id) + 1
     bodies = []
     for user_id in (bob.id, unknown):
-        body = await problem(await shop.users.get(f"/user/{user_id}", headers=ada.headers), 404, "not_found")
+        body = await problem(await shop.users.get(f"/user/{user_id}", headers=ada.at_users), 404, "not_found")
         bodies.append(body["detail"])
     assert bodies[0] == bodies[1]
-    answer = await shop.users.get(f"/user/{bob.id}", headers=staff.headers)
+    answer = await shop.users.get(f"/user/{bob.id}", headers=staff.at_users)
     assert answer.status == 200
     assert (await answer.json())["id"] == bob.id
-    await problem(await shop.users.get(f"/user/{unknown}", headers=staff.headers), 404, "not_found")
+    await problem(await shop.users.get(f"/user/{unknown}", headers=staff.at_users), 404, "not_found")
 
 
 @pytest.mark.parametrize("user_id", ["0", "-1", "me", "1.0", str(2**53), "9" * 500, "%00", "1%2f..", "%F0%9F"])
 async def test_invalid_user_ids(shop: Shop, user_id: str) -> None:
     staff = await shop.staff()
-    await problem_404(shop, f"/user/{user_id}", staff.headers)
+    await problem_404(shop, f"/user/{user_id}", staff.at_users)
 
 
 async def problem_404(shop: Shop, path: str, headers: dict[str, str]) -> None:
@@ -230,135 +225,12 @@ async def problem_404(shop: Shop, path: str, headers: dict[str, str]) -> None:
 # --- tokens -----------------------------------------------------------------------------------------------------------
 
 
-async def signing_key(shop: Shop) -> tuple[str, bytes]:
-    current = await shop.store.get(CURRENT_KEY)
-    assert current is not None
-    record = await shop.store.get(b"users/signing-key/" + current.value)
-    assert record is not None
-    return current.value.decode(), base64.b64decode(json.loads(record.value)["secret"])
-
-
-def claims(user_id: int, **change: Any) -> dict[str, Any]:
-    now = int(time.time())
-    whole = {"iss": ISSUER, "aud": AUDIENCE, "sub": str(user_id), "role": "customer", "iat": now, "exp": now + 600}
-    whole.update(change)
-    return {key: value for key, value in whole.items() if value is not None}
-
-
 async def test_requests_without_a_bearer_token_are_refused(shop: Shop) -> None:
     answer = await shop.users.get("/v1/users/me")
     await problem(answer, 401, "authentication_required")
     assert answer.headers["WWW-Authenticate"] == "Bearer"
     for header in ("Basic YTpi", "Bearer", "Bearer ", "Bearer a.b", "Bearer " + "x" * 5000, "Bearer \u00e9.b.c"):
         await problem(await shop.users.get("/v1/users/me", headers={"Authorization": header}), 401, "invalid_token")
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"aud": "others"},
-        {"aud": None},
-        {"iss": "me"},
-        {"iss": None},
-        {"exp": None},
-        {"exp": "soon"},
-        {"sub": None},
-        {"sub": "0"},
-        {"sub": "me"},
-        {"role": "god"},
-        {"role": None},
-    ],
-)
-async def test_tokens_with_wrong_claims(shop: Shop, change: dict[str, Any]) -> None:
-    ada = await shop.register()
-    kid, secret = await signing_key(shop)
-    token = jwt.encode(claims(ada.id, **change), secret, algorithm=ALGORITHM, headers={"kid": kid})
-    await problem(
-        await shop.users.get("/v1/users/me", headers={"Authorization": f"Bearer {token}"}), 401, "invalid_token"
-    )
-
-
-async def test_forged_tokens(shop: Shop) -> None:
-    ada = await shop.register()
-    kid, secret = await signing_key(shop)
-    good = jwt.encode(claims(ada.id), secret, algorithm=ALGORITHM, headers={"kid": kid})
-    assert (await shop.users.get("/v1/users/me", headers={"Authorization": f"Bearer {good}"})).status == 200
-    head, body, signature = good.split(".")
-    forged = [
-        jwt.encode(claims(ada.id), "another secret that is long enough ....", ALGORITHM, headers={"kid": kid}),
-        jwt.encode(claims(ada.id), "", "none", headers={"kid": kid}),
-        jwt.encode(claims(ada.id), secret + b"." * 64, "HS512", headers={"kid": kid}),
-        jwt.encode(claims(ada.id), secret, ALGORITHM, headers={"kid": "0123456789abcdef"}),
-        jwt.encode(claims(ada.id), secret, ALGORITHM),
-        jwt.encode(claims(ada.id), secret, ALGORITHM, headers={"kid": "../user/1"}),
-        f"{head}.{body}.",
-        f"{head}.{body}.{signature[:-2]}AA",
-        f"{head}.{base64.urlsafe_b64encode(json.dumps(claims(ada.id, role='staff')).encode()).decode()}.{signature}",
-    ]
-    for token in forged:
-        answer = await shop.users.get("/v1/users/me", headers={"Authorization": f"Bearer {token}"})
-        await problem(answer, 401, "invalid_token")
-
-
-async def test_a_stale_token(shop: Shop) -> None:
-    ada = await shop.register()
-    kid, secret = await signing_key(shop)
-    old = claims(ada.id, iat=int(time.time()) - 700, exp=int(time.time()) - 100)
-    token = jwt.encode(old, secret, ALGORITHM, headers={"kid": kid})
-    answer = await shop.users.get("/v1/users/me", headers={"Authorization": f"Bearer {token}"})
-    await problem(answer, 401, "token_expired")
-    assert 'error="invalid_token"' in answer.headers["WWW-Authenticate"]
-
-
-async def test_a_token_that_was_verified_before_still_expires(shop: Shop) -> None:
-    now = [time.time()]
-    tokens = Tokens(SigningKeys(shop.store), clock_s=lambda: now[0])
-    token = await tokens.issue(7, Role.CUSTOMER)
-    header = f"Bearer {token}"
-    assert (await tokens.verify(header)).user_id == 7
-    now[0] += 599
-    assert (await tokens.verify(header)).user_id == 7
-    now[0] += 7
-    for _ in range(2):
-        with pytest.raises(Problem) as caught:
-            await tokens.verify(header)
-        assert caught.value.code == "token_expired"
-
-
-async def test_simultaneous_starts_create_only_one_signing_key(shop: Shop) -> None:
-    issuers = [Tokens(SigningKeys(shop.store)) for _ in range(8)]
-    issued = await asyncio.gather(*(tokens.issue(7, Role.CUSTOMER) for tokens in issuers))
-    assert len({jwt.get_unverified_header(token)["kid"] for token in issued}) == 1
-    assert len((await shop.store.range(prefix=b"users/signing-key/")).records) == 1
-    for token in issued:
-        assert (await issuers[0].verify(f"Bearer {token}")).user_id == 7
-
-
-async def test_a_rotated_key_is_picked_up_and_a_removed_one_refused(shop: Shop) -> None:
-    now = [1000.0]
-    tokens = Tokens(SigningKeys(shop.store, clock_s=lambda: now[0]))
-    old = await tokens.issue(7, Role.CUSTOMER)
-    assert (await tokens.verify(f"Bearer {old}")).user_id == 7
-    # Another process adds a new key and uses it from now on.
-    kid, _ = await signing_key(shop)
-    record = await shop.store.get(b"users/signing-key/" + kid.encode())
-    assert record is not None
-    fresh = msgspec.json.encode(
-        {**json.loads(record.value), "kid": "new", "secret": base64.b64encode(b"n" * 32).decode()}
-    )
-    await shop.store.put(b"users/signing-key/new", fresh)
-    await shop.store.put(CURRENT_KEY, b"new")
-    rotated = jwt.encode(claims(8), b"n" * 32, ALGORITHM, headers={"kid": "new"})
-    now[0] += 61  # longer than keys are cached
-    assert (await tokens.verify(f"Bearer {rotated}")).user_id == 8
-    assert (await tokens.verify(f"Bearer {old}")).user_id == 7
-    assert jwt.get_unverified_header(await tokens.issue(7, Role.CUSTOMER))["kid"] == "new"
-    await shop.store.delete(b"users/signing-key/" + kid.encode())
-    now[0] += 61  # longer than keys are cached
-    with pytest.raises(Problem):
-        await tokens.verify("Bearer " + jwt.encode(claims(8), b"n" * 32, ALGORITHM, headers={"kid": "unknown"}))
-    with pytest.raises(Problem):
-        await tokens.verify(f"Bearer {old}")
 
 
 async def test_passwords_are_hashed_as_owasp_recommends() -> None:
@@ -379,53 +251,3 @@ def test_passwords_from_the_command_line_have_the_same_limits() -> None:
             check_length("x" * length)
         [error] = caught.value.errors
         assert (error.pointer, error.message) == ("/password", "A password has 8 to 128 characters")
-
-
-@pytest.mark.parametrize("issued_at_s", [1_000_000, 4_000_000_000])
-async def test_a_token_is_valid_for_its_time_by_the_service_s_clock(shop: Shop, issued_at_s: int) -> None:
-    """Exact to the second, whether the token was seen before or not. Five seconds are added for clocks that differ."""
-    now = [float(issued_at_s)]
-    tokens, fresh = (Tokens(SigningKeys(shop.store), lambda: now[0]) for _ in range(2))
-    header = f"Bearer {await tokens.issue(7, Role.CUSTOMER)}"
-    now[0] += TOKEN_TTL_S + 5 - 1
-    caller = await tokens.verify(header)
-    assert await tokens.is_still_good(caller)
-    now[0] += 1
-    assert not await tokens.is_still_good(caller)
-    for one in (tokens, fresh):
-        with pytest.raises(Problem) as caught:
-            await one.verify(header)
-        assert caught.value.code == "token_expired"
-
-
-async def test_a_process_that_only_signs_uses_a_new_key_within_a_minute(shop: Shop) -> None:
-    now = [1000.0]
-    keys = SigningKeys(shop.store, clock_s=lambda: now[0])
-    old = await keys.current()
-    record = await shop.store.get(b"users/signing-key/" + old.kid.encode())
-    assert record is not None
-    await shop.store.put(b"users/signing-key/new", msgspec.json.encode({**json.loads(record.value), "kid": "new"}))
-    await shop.store.put(CURRENT_KEY, b"new")
-    now[0] += 60
-    assert (await keys.current()).kid == old.kid  # the store is not asked for each token
-    now[0] += 1
-    assert (await keys.current()).kid == "new"
-
-
-async def test_forged_key_ids_do_not_load_the_store(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    tokens = Tokens(SigningKeys(shop.store, clock_s=lambda: 1000.0))
-    await tokens.issue(7, Role.CUSTOMER)
-    reads = 0
-    txn = shop.store.txn
-
-    async def counting(*args: Any, **kwargs: Any) -> Any:
-        nonlocal reads
-        reads += 1
-        return await txn(*args, **kwargs)
-
-    monkeypatch.setattr(shop.store, "txn", counting)
-    for number in range(200):
-        forged = jwt.encode(claims(7), b"n" * 32, ALGORITHM, headers={"kid": f"unknown{number}"})
-        with pytest.raises(Problem):
-            await tokens.verify(f"Bearer {forged}")
-    assert reads == 0  # by that clock, the keys were read less than a second ago

@@ -18,11 +18,10 @@ from typing import Any
 import aiohttp
 
 from services.shared.store.sessions import session_key
-from services.shared.web.signing_keys import SigningKeys
-from services.shared.web.tokens import Role, Tokens
+from services.shared.web.tokens import Role
 from tests.cluster.harness import ClusterProcesses
 from tests.services.helpers.processes import ServiceProcess
-from tests.services.helpers.shop import blank_session
+from tests.services.helpers.shop import blank_session, trusted_key
 
 BUYERS = 64
 STOCK = 500
@@ -96,14 +95,14 @@ async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: 
 async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: Path) -> None:
     async with (
         ClusterProcesses(tmp_path, nodes=3) as cluster,
-        ServiceProcess("orders", cluster.endpoints, tmp_path) as one,
-        ServiceProcess("orders", cluster.endpoints, tmp_path) as two,
+        ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as one,
+        ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as two,
         cluster.client() as store,
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
     ):
-        tokens = Tokens(SigningKeys(store))
+        key = await trusted_key(store)
         await store.put(session_key(1, "shift"), blank_session(1, "shift"))
-        staff = {"Authorization": f"Bearer {await tokens.issue(1, Role.STAFF, 'shift')}"}
+        staff = {"Authorization": f"Bearer {key.sign(1, Role.STAFF, 'shift')}"}
         product = {"name": "The hot one", "price": 100, "currency": "EUR"}
         async with session.put(f"{one.url}/v1/products/{SKU}", json=product, headers=staff) as answer:
             assert answer.status == 201
@@ -114,7 +113,7 @@ async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: 
 
         killed = await cluster.leader()
         sale = Sale([one.url, two.url])
-        issued = [await tokens.issue(100 + buyer, Role.CUSTOMER) for buyer in range(BUYERS)]
+        issued = [key.sign(100 + buyer, Role.CUSTOMER) for buyer in range(BUYERS)]
         buying = asyncio.gather(
             *(buy_until_sold_out(sale, session, token, buyer) for buyer, token in enumerate(issued))
         )

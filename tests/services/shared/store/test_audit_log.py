@@ -69,7 +69,7 @@ async def test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer
         assert (await shop.orders.get(path, headers=sam.headers)).status == 200
         assert (await shop.orders.get(path.partition("/details")[0], headers=ada.headers)).status == 200
     for path in ("/v1/users", f"/v1/users/{ada.id}", f"/user/{ada.id}"):
-        assert (await shop.users.get(path, headers=sam.headers)).status == 200
+        assert (await shop.users.get(path, headers=sam.at_users)).status == 200
     body = {"reason": "Ada King called"}
     assert (await shop.orders.post(f"{of_order}/cancel", json=body, headers=sam.once())).status == 200
     entries = await log(shop, admin, about=f"users/{ada.id}")
@@ -125,19 +125,19 @@ async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
         cursor = {"starting_after": page["next_cursor"]}
     assert seen == [3, 1]
     for wrong in ({"since": "2026-02-30T00:00:00Z"}, {"about": "cup"}, {"action": "?"}):
-        answer = await shop.users.get("/v1/audit", params=wrong, headers=admin.headers)
+        answer = await shop.users.get("/v1/audit", params=wrong, headers=admin.at_users)
         await problem(answer, 400, "invalid_parameter")
 
 
 async def test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased(shop: Shop) -> None:
     admin, sam, ada = await shop.admin(), await shop.register(Role.STAFF), await shop.register()
     await put_cup(shop, sam, price=0)
-    assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.headers)).status == 200
+    assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.at_users)).status == 200
     before = await log(shop, admin, about=f"staff/{sam.id}")
     assert [one["action"] for one in before] == ["put_product", "read_account"]
     for person in (sam, ada):
         body = {"password": PASSWORD}
-        assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.headers)).status == 200
+        assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.at_users)).status == 200
     assert await no_jobs(shop.store)
     assert await log(shop, admin, about=f"staff/{sam.id}") == before
 

@@ -79,7 +79,7 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
     await refused(await shop.users.post("/v1/users", json=account))
     address = {"name": "Ada", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
-    await refused(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.headers))
+    await refused(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
     await refused(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
                                         headers=staff.headers))  # fmt: skip
     # Reads go on, and so does everything that changes or ends what exists.
@@ -91,8 +91,8 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     assert (await shop.orders.delete(f"{carts[0]}/lines/cup", headers=ada.headers)).status == 200
     assert (await shop.orders.delete(carts[1], headers=ada.headers)).status == 204
     other = await shop.sign_in(ada.email)
-    assert (await shop.users.delete("/v1/sessions/current", headers=other.headers)).status == 204
-    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.headers)
+    assert (await shop.users.delete("/v1/sessions/current", headers=other.at_users)).status == 204
+    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.at_users)
     assert erasure.status == 200, await erasure.text()
 
     await make_room(store)
@@ -115,7 +115,7 @@ async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop:
         await shop.orders.put(f"{cart}/lines/cup", json={"quantity": 1}, headers=ada.headers),
         await shop.orders.post(f"/v1/orders/{order['id']}/cancel", json={"reason": "late"}, headers=ada.once()),
         await shop.users.post("/v1/sessions", json=credentials),
-        await shop.users.delete("/v1/sessions/current", headers=ada.headers),
+        await shop.users.delete("/v1/sessions/current", headers=ada.at_users),
         await shop.users.post("/v1/password-resets", json={"email": ada.email}),
     ):
         await refused(answer)

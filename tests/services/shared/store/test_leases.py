@@ -46,7 +46,7 @@ async def test_accounts_outlive_their_leases(shop: Shop) -> None:
     assert ada.token
     await revoke(shop.store, b"users/audit/")
     changed = {"old_password": PASSWORD, "new_password": "another horse battery"}
-    answer = await shop.users.post("/v1/users/me/password", json=changed, headers=ada.headers)
+    answer = await shop.users.post("/v1/users/me/password", json=changed, headers=ada.at_users)
     assert answer.status in (200, 204), await answer.text()
 
 

@@ -30,8 +30,6 @@ from services.shared.store.personal_data import (
 from services.shared.store.sealing import Personal, Unreadable, outline, personal_fields
 from services.shared.web.app import METRICS
 from services.shared.web.runner import ServiceRunner
-from services.shared.web.signing_keys import SigningKeys
-from services.shared.web.tokens import Tokens
 from services.tools.audit import clear_records
 from services.tools.seed.load import load_users
 from services.users.app import create_app as create_users
@@ -94,7 +92,7 @@ async def test_no_copy_of_the_data_names_a_customer(
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert len(files) > (3 if attacked is None else 0)  # running nodes have their files elsewhere
     assert {path.name: found for path in files if (found := traces_in(path.read_bytes()))} == {}
-    listed = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.headers)
+    listed = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.at_users)
     assert (await listed.json())["data"][0]["id"] == ada.id
     metrics = b"".join(service.app[METRICS].text() for service in (shop.users, shop.orders))
     for told in (metrics, shop.access_log()):
@@ -307,7 +305,7 @@ async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kv
         assert account is not None
         listed.write_text(f'{{"erased":{ada.id}}}')
         with closing(Passwords()) as passwords:
-            service = UserService(store, Tokens(SigningKeys(store)), passwords, Settings())
+            service = UserService(store, passwords, Settings())
             erased = ErasedList(store, service.erasure, listed)
             await store.delete(user_key(ada.id))
             await erased.compare()

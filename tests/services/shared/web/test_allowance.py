@@ -106,7 +106,7 @@ async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, metho
         ada = await shop.register()  # this also signs in
         name, _, path = method.partition(" ")
         body = {"email": ada.email, "password": PASSWORD} if name == "POST" else None
-        answers = [await shop.users.request(name, path, json=body, headers=ada.headers) for _ in range(4)]
+        answers = [await shop.users.request(name, path, json=body, headers=ada.at_users) for _ in range(4)]
         assert [answer.ok for answer in answers] == [True, True, False, False]
         await problem(answers[-1], 429, "rate_limited")
         assert (

@@ -25,9 +25,9 @@ from services.shared.web.endpoints import Access, Api, Call, Condition, Query, g
 from services.shared.web.limits import Limit
 from services.shared.web.openapi import document as document_of
 from services.shared.web.paging import Page, PageQuery, cursor_of, page_of
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Role, Tokens
 from services.users import app as users_app
+from services.users.signing_keys import SigningKeys
 from tests.services.helpers.shop import problem
 
 
@@ -115,7 +115,7 @@ class Setup:
         await self.client.close()
 
     async def headers(self, role: Role, user_id: int = 7, **more: str) -> dict[str, str]:
-        token = await self.tokens.issue(user_id, role)
+        token = (await SigningKeys(self.store).current()).sign(user_id, role)
         return {"Authorization": f"Bearer {token}", **{name.replace("_", "-"): value for name, value in more.items()}}
 
 

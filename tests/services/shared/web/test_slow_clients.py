@@ -15,9 +15,9 @@ from services.orders import event_stream
 from services.orders.event_stream import EventFeed
 from services.shared.problems import Problem
 from services.shared.web import connections, in_flight, runner
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.slow_clients import SlowClients
 from services.shared.web.tokens import Caller, Role, Tokens
+from services.users.signing_keys import SigningKeys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.raw_clients import service
 

@@ -3,31 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import time
 from pathlib import Path
 from typing import Any
 
 import jwt
-import msgspec
+import pytest
 
 import kvstore
 from kvstore.cli.main import run
 from services.shared.problems import Problem
-from services.shared.web.signing_keys import CURRENT_KEY, KEY_PREFIX, SIGNS_S, SigningKey, SigningKeys
-from services.shared.web.tokens import AUDIENCE, ISSUER, TOKEN_TTL_S, Role, Tokens
-from tests.services.helpers.shop import PASSWORD, Shop, compare_erased, problem
+from services.shared.store.ids import now_ms
+from services.shared.web import public_keys
+from services.shared.web.public_keys import JWKS_PATH, FetchedKeys
+from services.shared.web.tokens import TOKEN_TTL_S, Role, Tokens
+from services.users import signing_keys
+from services.users.signing_keys import OLD_KEPT_S, SIGNS_S, VERIFIES_S, SigningKey, SigningKeys, rotate
+from tests.services.helpers.shop import PASSWORD, Shop, compare_erased, problem, signed
 from tests.stores import embedded_store
 
 YEARS_S = 30 * 365 * 24 * 3600
-
-
-def signed(key: SigningKey, *, algorithm: str = "HS256", typ: str = "JWT", **changed: Any) -> str:
-    """Return an Authorization header with a token for an admin. A claim that is changed to None is left out."""
-    now = int(time.time())
-    claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "7", "role": "admin", "iat": now, "exp": now + TOKEN_TTL_S}
-    claims = {name: value for name, value in {**claims, **changed}.items() if value is not None}
-    secret = key.secret.ljust(64, b"\0")  # HMAC adds these zeros itself, but the library wants a long key for HS512
-    return "Bearer " + jwt.encode(claims, secret, algorithm, headers={"kid": key.kid, "typ": typ})
 
 
 async def is_refused(tokens: Tokens, header: str) -> bool:
@@ -59,43 +55,115 @@ async def test_a_stolen_key_makes_only_tokens_like_ours(store: kvstore.Client) -
         {"role": "owner"},
         {"iss": "others"},
         {"aud": "others"},
-        {"aud": [AUDIENCE, "others"]},
+        {"aud": ["services", "users"]},
         {"typ": "at+jwt"},
-        {"algorithm": "HS512"},
+        {"aud": "users"},
         *({name: None} for name in ("iss", "aud", "sub", "role", "iat", "exp")),
     ]
     assert [changed for changed in accepted if await is_refused(tokens, signed(key, **changed))] == []
     assert [changed for changed in refused if not await is_refused(tokens, signed(key, **changed))] == []
 
 
-async def test_a_key_signs_tokens_for_a_day(store: kvstore.Client) -> None:
-    """Backups contain the keys. So a backup that was stolen is of no use a day later."""
-    old = await SigningKeys(store).current()
-    old_token = f"Bearer {await Tokens(SigningKeys(store)).issue(7, Role.CUSTOMER)}"
-    yesterday = msgspec.structs.replace(old, created_ms=old.created_ms - int(SIGNS_S * 1000))
-    await store.put(KEY_PREFIX + old.kid.encode(), msgspec.json.encode(yesterday))
+async def test_public_keys_make_no_tokens(shop: Shop) -> None:
+    key = await shop.signing_key()
+    good = key.sign(7, Role.CUSTOMER)
+    published = jwt.PyJWKSet.from_dict(await (await shop.users.get(JWKS_PATH)).json())
+    claims = jwt.decode(good, published[key.kid], audience="services", issuer="users")  # as a third service does it
+    head, body, signature = good.split(".")
+    stranger = SigningKey.new()
+    forged = [
+        jwt.encode(claims, key.public, "HS256", {"kid": key.kid}),
+        jwt.encode(claims, "", "none", {"kid": key.kid}),
+        SigningKey(key.kid, stranger.secret, stranger.public).sign(7, Role.CUSTOMER),
+        f"{head}.{body}.",
+        f"{head}.{key.sign(7, Role.ADMIN).split('.')[1]}.{signature}",
+    ]
+    for token in forged:
+        answer = await shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {token}"})
+        await problem(answer, 401, "invalid_token")
+    assert (await shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {good}"})).status == 200
+    assert not [one async for one in shop.store.scan(prefix=b"") if base64.b64encode(key.secret) in one.value]
+
+
+async def test_each_token_is_good_at_one_service(shop: Shop) -> None:
+    """An order service that was taken over sees the tokens of admins."""
+    root = await shop.register(Role.ADMIN)
+    await problem(await shop.users.get("/v1/users/me", headers=root.headers), 401, "invalid_token")
+    await problem(await shop.orders.get("/v1/orders", headers=root.at_users), 401, "invalid_token")
+    assert (await shop.users.get("/v1/users/me", headers=root.at_users)).status == 200
+    assert (await shop.orders.get("/v1/orders", headers=root.headers)).status == 200
+
+
+async def test_a_key_is_published_before_it_signs_and_signs_for_a_day(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     processes = [SigningKeys(store) for _ in range(5)]
-    (new,) = {key.kid for key in await asyncio.gather(*(keys.current() for keys in processes))}
-    assert new != old.kid
-    assert (await Tokens(processes[0]).verify(old_token)).user_id == 7
-    records = (await store.range(prefix=KEY_PREFIX)).records
-    assert {record.key[len(KEY_PREFIX) :].decode(): record.lease > 0 for record in records} == {
-        old.kid: True,
-        new: False,
-    }
+
+    async def after(ahead_s: float) -> tuple[str, list[str]]:
+        """Return the key that all processes sign with, and the published ones."""
+        monkeypatch.setattr(signing_keys, "now_ms", lambda: now_ms() + int(ahead_s * 1000))
+        (kid,) = {key.kid for key in await asyncio.gather(*(keys.current() for keys in processes))}
+        return kid, [key.kid for key in (await processes[0].published()).keys]
+
+    first, (second, _) = await after(0)
+    assert await after(SIGNS_S - 600) == (first, [second, first])
+    current, (third, *others) = await after(SIGNS_S)
+    assert (current, others) == (second, [second, first])
+    assert await after(SIGNS_S + TOKEN_TTL_S) == (second, [third, second, first])
+    assert await after(SIGNS_S + OLD_KEPT_S) == (second, [third, second])
 
 
-async def test_a_removed_key_is_noticed_within_a_minute_also_by_its_known_tokens(store: kvstore.Client) -> None:
+async def test_a_dropped_key_is_noticed_within_a_minute_also_by_its_known_tokens(store: kvstore.Client) -> None:
     now_s = 1000.0
-    tokens = Tokens(SigningKeys(store, lambda: now_s))
-    token = f"Bearer {await tokens.issue(7, Role.ADMIN)}"
+    tokens, token = Tokens(SigningKeys(store, lambda: now_s)), signed(await SigningKeys(store).current())
     await tokens.verify(token)
-    await store.delete(CURRENT_KEY)
-    for record in (await store.range(prefix=KEY_PREFIX)).records:
-        await store.delete(record.key)
+    await rotate(store, drop_old=True)
     await tokens.verify(token)
-    now_s += 61
+    now_s += VERIFIES_S + 1
+    assert tokens.known(token) is None
     assert await is_refused(tokens, token)
+
+
+async def test_orders_follows_rotations_and_starts_without_users(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(public_keys, "FETCH_PAUSE_S", 0.0)
+    url, signer = str(shop.users.make_url("")), SigningKeys(shop.store)
+
+    def fetches() -> int:
+        return shop.access_log().count(JWKS_PATH.encode())
+
+    tokens, first = Tokens(FetchedKeys(shop.orders_store, url)), signed(await signer.current())
+    assert (await shop.orders.get("/v1/orders", headers={"Authorization": first})).status == 200
+    await tokens.verify(first)
+    before = fetches()
+    await rotate(shop.store)
+    assert not await is_refused(tokens, signed(await signer.current()))
+    assert fetches() == before, "the key was known before it signed"
+
+    await rotate(shop.store, drop_old=True)
+    new = signed(await signer.current())
+    sent = [*(signed(SigningKey.new()) for _ in range(50)), new]
+    assert await asyncio.gather(*(is_refused(tokens, one) for one in sent)) == [True] * 50 + [False]
+    assert fetches() <= before + 2
+    assert await is_refused(tokens, first)
+
+    await shop.users.close()
+    restarted = Tokens(FetchedKeys(shop.orders_store, url))
+    assert not await is_refused(restarted, new)
+    with pytest.raises(Problem) as unknown:
+        await restarted.verify(first)
+    assert unknown.value.code == "keys_unavailable"
+    assert not await is_refused(restarted, new)
+
+
+async def test_forged_key_ids_cause_one_fetch_a_second(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(public_keys, "WAITING_MAX", 2)
+    keys = FetchedKeys(shop.orders_store, str(shop.users.make_url("")))
+    began_s = time.monotonic()
+    await keys.reload()
+    *waited, refused = await asyncio.gather(*map(keys.find, "abc"), return_exceptions=True)
+    assert time.monotonic() - began_s >= public_keys.FETCH_PAUSE_S - 0.01
+    assert waited == [None, None]
+    assert isinstance(refused, Problem)
 
 
 # --- after a restore --------------------------------------------------------------------------------------------------
@@ -113,10 +181,11 @@ async def test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_
     async with embedded_store(await restored(tmp_path / "first", tmp_path / "new")) as store:
         tokens = Tokens(SigningKeys(store))
         assert await is_refused(tokens, signed(stolen))
-        assert (await tokens.verify(f"Bearer {await tokens.issue(7, Role.CUSTOMER)}")).user_id == 7
+        assert (
+            await tokens.verify(f"Bearer {(await SigningKeys(store).current()).sign(7, Role.CUSTOMER)}")
+        ).user_id == 7
         assert await is_refused(Tokens(SigningKeys(store)), signed(stolen))
         stolen_later = await SigningKeys(store).current()
-        assert len((await store.range(prefix=KEY_PREFIX)).records) == 1
         await store.backup(tmp_path / "second")
     async with embedded_store(await restored(tmp_path / "second", tmp_path / "newer")) as store:
         assert await is_refused(Tokens(SigningKeys(store)), signed(stolen_later))
@@ -137,6 +206,6 @@ async def test_sessions_that_were_not_used_since_the_backup_survive_a_restore(tm
         await compare_erased(store, tmp_path / "erased")
         answer = await refresh(shop, idle)
         assert answer.status == 200
-        headers = {"Authorization": f"Bearer {(await answer.json())['access_token']}"}
+        headers = {"Authorization": f"Bearer {(await answer.json())['account_token']}"}
         assert (await shop.users.get("/v1/users/me", headers=headers)).status == 200
         await problem(await refresh(shop, busy), 401, "refresh_token_reused")

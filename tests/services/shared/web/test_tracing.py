@@ -20,11 +20,11 @@ from services.shared.web import logs, tracing
 from services.shared.web.app import new_app
 from services.shared.web.endpoints import Api, Call, get
 from services.shared.web.logs import AccessLog
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Tokens
 from services.shared.work import jobs
 from services.shared.work.jobs import Again, JobRun
 from services.shared.work.worker import Worker
+from services.users.signing_keys import SigningKeys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import plain_headers, problem
 

@@ -26,8 +26,8 @@ from services.shared.web.in_flight import STATE
 from services.shared.web.logs import AccessLog
 from services.shared.web.runner import ServiceRunner
 from services.shared.web.serve import CannotServe, check_host
-from services.shared.web.signing_keys import SigningKeys
 from services.shared.web.tokens import Tokens
+from services.users.signing_keys import SigningKeys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import Shop, problem
 
