@@ -1,6 +1,7 @@
 """Calls the user service and the order service for a visitor.
 
 The pages have no rights of their own there. Each call has the visitor's token, so the service decides what is allowed.
+No redirect is followed. Otherwise one service could make the pages send requests to the other, or to any address.
 
 Either service may be away, or hang. Then only the pages that need it fail. A page that can do without an answer asks
 with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so the process keeps room for the others.
@@ -149,7 +150,13 @@ class Service:
         try:
             with self._backend.calling(self):
                 async with self._backend.session.request(
-                    method, self._backend.url + path, params=given, data=body, headers=all_headers, timeout=_TIMEOUT
+                    method,
+                    self._backend.url + path,
+                    params=given,
+                    data=body,
+                    headers=all_headers,
+                    timeout=_TIMEOUT,
+                    allow_redirects=False,
                 ) as answer:
                     await self._check(answer)
                     return Reply(answer.status, answer.headers, await answer.read())
@@ -160,7 +167,7 @@ class Service:
         """Read a stream of server-sent events. Yield once for all events that have arrived together."""
         try:
             async with self._backend.session.get(
-                self._backend.url + path, headers=self._headers, timeout=_STREAM_TIMEOUT
+                self._backend.url + path, headers=self._headers, timeout=_STREAM_TIMEOUT, allow_redirects=False
             ) as answer:
                 await self._check(answer)
                 async for arrived in answer.content.iter_any():

@@ -92,8 +92,9 @@ async def read_picture(visit: Visit) -> web.Response:
         parameters={"v": visit.parameter("v")},
         headers={"If-None-Match": known} if known and known.isascii() else None,
     )
-    headers = {name: reply.headers[name] for name in ("Content-Type", "Cache-Control", "ETag") if name in reply.headers}
-    return web.Response(status=reply.status, body=reply.body or None, headers=headers)
+    headers = {name: reply.headers[name] for name in ("Cache-Control", "ETag") if name in reply.headers}
+    # Never pass on the type. Somebody who has taken over the order service could send a page with a script.
+    return web.Response(status=reply.status, body=reply.body or None, content_type="image/webp", headers=headers)
 
 
 PAGES: Final = [

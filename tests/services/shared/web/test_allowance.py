@@ -79,7 +79,7 @@ async def test_a_refused_sign_in_with_the_right_password_is_no_wrong_password(st
         body, from_office = {"email": ada.email, "password": PASSWORD}, {"X-Forwarded-For": OFFICE}
         await problem(await shop.users.post("/v1/sessions", json=body, headers=from_office), 429, "rate_limited")
         counted = {
-            record.key.split(b"/")[1]: msgspec.json.decode(record.value)["level"]
+            record.key.split(b"/")[2]: msgspec.json.decode(record.value)["level"]
             async for record in store.scan(prefix=b"users/throttle/sign-in")
         }
         assert counted == {b"sign-in-address": 0, b"sign-in-account": 0, b"sign-in-account-address": 1}
