@@ -244,7 +244,7 @@ def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
     if key.append and key.admin:
         raise Refused("an admin key may do everything, so it cannot be limited to appending: give only one of the two")
     # A Redis command also changes records that it does not name, such as the members of keys that have expired.
-    if key.append and Prefixes(key.append).touch(REDIS_ROOT, model.prefix_end(REDIS_ROOT)):
+    if key.append and Prefixes(key.append).overlap(REDIS_ROOT, model.prefix_end(REDIS_ROOT)):
         raise Refused(f"Redis keys cannot be append-only: choose a prefix that has no keys of {REDIS_ROOT.decode()}")
     return key
 

@@ -99,7 +99,7 @@ class Prefixes:
         bound = self._ends[at]
         return not bound or bool(end and end <= bound)
 
-    def touch(self, start: bytes, end: bytes | None) -> bool:
+    def overlap(self, start: bytes, end: bytes | None) -> bool:
         """Return True if the key `start`, or any key of the range, is in the set."""
         if end is None:
             return start.startswith(self.prefixes)
@@ -192,7 +192,7 @@ class Rights:
 
     def check_write(self, start: bytes, end: bytes | None) -> None:
         """Raise `Refused(access_denied)` if the key may not write this key or range."""
-        if self.appends.prefixes and self.appends.touch(start, end):
+        if self.appends.prefixes and self.appends.overlap(start, end):
             raise self._denied("change or delete", start, end, ": it may only append there")
         if not self.writes.hold(start, end):
             raise self._denied("write", start, end)

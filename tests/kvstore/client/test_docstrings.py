@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import textwrap
+import time
 from pathlib import Path
 from typing import Any
 
@@ -44,10 +46,15 @@ async def test_the_example_of_a_call_runs(name: str, tmp_path: Path, monkeypatch
             raise Enough
 
     names: dict[str, Any] = {"kvstore": kvstore, "print": note, "serve": nothing, "run_the_billing": nothing}
+    names |= {"math": math, "time": time}
     exec("async def example(kv):\n" + textwrap.indent(EXAMPLES[name], "    "), names)
     async with kvstore.open_embedded("shop.data") as kv:
         for key, value in ((b"stock/42", b"3"), (b"cart/1", b"one"), (b"user/1", b"Ada")):
             await kv.put(key, value)
+        if name.startswith("access_"):
+            await kv.access_add("ops", admin=True)
+            if name != "access_add":
+                await kv.access_add("shop")
         if name != "watch":
             await names["example"](kv)
             return

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.protocol import model
+from kvstore.protocol import codec, model
 from kvstore.protocol.backup import RecordsHash
 from kvstore.protocol.counter import combine
 from kvstore.protocol.errors import Refused
@@ -181,10 +181,14 @@ def test_access_keys_are_listed_in_pages_and_know_their_secrets(monkeypatch: pyt
     access, size = Access({key.name: key for key in keys}, 7), len(layout.encode(keys[0]))
     assert [access.hash_of(actor) for actor in (2, 3, 5)] == [b"", b"a", b"b"]
     assert [access.due_secret(now_ms) for now_ms in (0, 1)] == [None, EndSecret("a", 3)]
+
+    def listed(after: str) -> object:
+        return codec.decode_result(codec.encode_result(access.listed(after)))  # as a client sees it
+
     for limit, count in ((1, 1), (2 * size - 1, 1), (2 * size, 2)):
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", limit)
-        assert access.listed("") == AccessList(keys[:count], True)
-    assert access.listed("a") == AccessList(keys[1:])
+        assert listed("") == AccessList(keys[:count], True)
+    assert listed("a") == AccessList(keys[1:])
 
 
 def test_a_denial_names_the_right_the_keys_and_the_operation() -> None:
