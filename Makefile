@@ -59,7 +59,7 @@ $(VENV)/installed-to-run: pyproject.toml constraints.txt
 	$(call install,server$(comma)shop)
 
 $(VENV)/installed-to-test: pyproject.toml constraints.txt
-	$(call install,server$(comma)shop$(comma)test$(comma)docs$(comma)bench)
+	$(call install,server$(comma)shop$(comma)traces$(comma)test$(comma)docs$(comma)bench)
 	@touch $(VENV)/installed-to-run
 
 $(VENV)/installed-to-audit: $(VENV)/installed-to-test

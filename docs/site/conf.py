@@ -34,6 +34,7 @@ NAVIGATION = {
         "docs/services": "Services",
         "docs/payments": "Payment providers",
         "docs/site/providers": "Their interface",
+        "docs/traces": "Traces",
         "docs/accounts": "Accounts",
     },
     "Work on it": {

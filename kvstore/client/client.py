@@ -17,6 +17,7 @@ import os
 import random
 from asyncio import get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from contextlib import AbstractContextManager
 from inspect import isawaitable
 from typing import Literal, TypeVar, cast
 
@@ -159,6 +160,9 @@ class Client:
         self._closed = False
         self._state: LoopState | None = None  # of the loop that called last
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
+        self.around_request: Callable[[object], AbstractContextManager[object]] | None = None
+        """For tracing: a function that gets each read or write, such as a `Txn`, and returns a context manager. The
+        request runs within it, with all its repetitions."""
         tell_of_forks(self)
 
     async def start(self) -> None:
@@ -933,6 +937,9 @@ class Client:
         return self._timeout_s if timeout is None else checked_timeout(timeout)
 
     async def _write(self, request: model.Mutation, timeout: float | None) -> object:
+        if self.around_request is not None:
+            with self.around_request(request):
+                return await self._answer(self._begin_write(request, timeout))
         return await self._answer(self._begin_write(request, timeout))
 
     def _begin_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
@@ -947,6 +954,9 @@ class Client:
     async def _read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
     ) -> object:
+        if self.around_request is not None:
+            with self.around_request(request):
+                return await self._answer(self._begin_read(request, level, revision, timeout, route, address))
         return await self._answer(self._begin_read(request, level, revision, timeout, route, address))
 
     def _begin_read(

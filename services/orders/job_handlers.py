@@ -48,7 +48,7 @@ from services.orders.payments.provider import (
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
-from services.shared.web.tracing import traceparent
+from services.shared.web.tracing import call, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.jobs import UNREADABLE, Again, Job, JobRun, Park
 from services.shared.work.worker import STORE_REFUSED, Handler
@@ -148,6 +148,7 @@ class OrderJobs:
         for _ in range(_POLLS_MAX):
             found = await self._orders.read(order_id)
             assert found is not None  # orders are never deleted
+            join(found.order.trace)
             payment = found.payments[attempt]
             if payment.state not in (PaymentState.AUTHORISED, *TAKEN):
                 break
@@ -299,6 +300,7 @@ class OrderJobs:
         if found is None or asked is None or asked.state is not RefundState.PENDING:
             await run.finish()
             return
+        join(found.order.trace)
         payment = found.payments[asked.attempt]
         request = Refund(key=asked.request_key, amount=asked.amount, currency=asked.currency, charge=payment.charge)
         result = await self._ask(payment, self._provider.refund, request)
@@ -326,7 +328,8 @@ class OrderJobs:
         """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
         provider gives no usable answer, or if the same request may succeed later."""
         try:
-            return await send(request, traceparent=traceparent() or None)
+            with call(f"provider {type(request).__name__.lower()}", {}):
+                return await send(request, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._unknown(payment) from error
         except ProviderRefused as refused:
@@ -340,7 +343,8 @@ class OrderJobs:
     async def _find(self, payment: Payment, key: str) -> Result | None:
         """Return the present result of the request with this key, or None if the provider has none. Raises `Again`."""
         try:
-            return await self._provider.find(key, traceparent=traceparent() or None)
+            with call("provider find", {}):
+                return await self._provider.find(key, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._unknown(payment) from error
 

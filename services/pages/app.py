@@ -22,6 +22,7 @@ from services.pages.staff import products as staff_products
 from services.pages.visit import Backends, Site
 from services.shared.customer_keys import beside
 from services.shared.private_files import renewed_secret
+from services.shared.web import tracing
 from services.shared.web.app import plain_app
 from services.shared.web.connections import outgoing
 from services.shared.web.limits import Limit
@@ -85,7 +86,9 @@ def create_app(
 
     async def running(_: web.Application) -> AsyncIterator[None]:
         # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
-        async with aiohttp.ClientSession(connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session:
+        async with aiohttp.ClientSession(
+            connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar(), middlewares=tracing.client_middlewares()
+        ) as session:
             backends.users.session = backends.orders.session = session
             yield
             await backends.renewals.close()

@@ -104,9 +104,10 @@ def test_pinned_versions_are_the_tested_ones() -> None:
     assert f"pysyncobj=={tested['pysyncobj']}" in extras["server"]
 
 
-@pytest.mark.parametrize(("folder", "extra"), [("kvstore", "server"), ("services", "shop")])
+@pytest.mark.parametrize(("folder", "extra"), [("kvstore", "server"), ("services", "shop,traces")])
 def test_an_extra_lists_the_packages_that_its_code_imports(folder: str, extra: str) -> None:
-    listed = packages([*PROJECT["dependencies"], *PROJECT["optional-dependencies"][extra]])
+    named = [each for name in extra.split(",") for each in PROJECT["optional-dependencies"][name]]
+    listed = packages([*PROJECT["dependencies"], *named])
     comes_from = metadata.packages_distributions()
     for path in sources(folder):
         for module in imports(path):

@@ -67,6 +67,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.records import record_of
 from services.shared.store.sessions import session_ended
+from services.shared.web import tracing
 from services.shared.web.bodies import RequestBody
 
 _STOCK_MARGIN: Final = attrgetter("stock_margin")
@@ -264,7 +265,9 @@ class OrderPlacement:
             lines.append(OrderLine(product.sku, product.name, quantity, product.price, amount))
         if total > TOTAL_MAX:
             raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
-        order_id, now = self._ids.next(), now_ms()
+        order_id, now, trace = self._ids.next(), now_ms(), tracing.recorded()
+        if trace:
+            tracing.note("order.id", order_id)
         return Order(
             id=order_id,
             number=order_number(order_id),
@@ -279,6 +282,7 @@ class OrderPlacement:
             stock=StockHeld.RESERVED if total else StockHeld.ALLOCATED,
             events=1,
             cart_id=0 if cart is None else cart.cart.id,
+            trace=trace,
         )
 
     def _attempt(

@@ -8,6 +8,8 @@ starts again.
 - `finish` is for durable jobs. The transaction also deletes the job and its claim.
 - `apply` is for other changes.
 
+Each of them joins the trace of the sale, with the jobs and events that it writes.
+
 An order is read in one transaction. If it is larger than one result of the store (1 MiB), it is read in pages at one
 revision. So even the largest order can be read and changed.
 """
@@ -27,6 +29,7 @@ from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode, read_keys
+from services.shared.web import tracing
 from services.shared.web.tokens import Caller
 from services.shared.work.jobs import Again, JobRun
 
@@ -97,6 +100,7 @@ class OrderStore:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self.read_for(caller, order_id)
+            tracing.join(found.order.trace)
             draft = Draft(found, now_ms(), caller.user_id)
             changed = decide(draft, *arguments, **options)
             answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)
@@ -117,6 +121,7 @@ class OrderStore:
             found = await self.read(order_id)
             if found is None:
                 return False
+            tracing.join(found.order.trace)
             draft = Draft(found, now_ms())
             decide(draft)
             if await (write or self._write)([draft.unchanged], draft.operations()):

@@ -114,6 +114,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       them.
     - `forget_by_ms`: 0, unless the user's account is erased. Then the address is deleted as soon as the order is no
       longer under way, and at this moment at the latest (`erasure.py`).
+    - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     """
 
     id: int
@@ -142,6 +143,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     cancel_reason: str = ""
     cart_id: int = 0
     forget_by_ms: int = 0
+    trace: str = ""
 
     @property
     def is_under_way(self) -> bool:

@@ -58,9 +58,6 @@ READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that
 # Anybody may ask whether a service is ready, as often as they like. So the store is asked at most once in this time.
 READY_AGE_S: Final = 0.5
 
-# These are answered even if too many requests are in flight, because a busy process is not a dead one.
-_PROBES: Final = ("/livez", "/readyz", "/metrics")
-
 _SANE_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -84,6 +81,7 @@ def plain_app(store: kvstore.Client | None, access_log: AccessLog | None = None)
 
 def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
     """Make the application for the clients of a service. The caller closes the store and the log."""
+    tracing.trace_store(store)
     app = plain_app(store, access_log)
     openapi = encoded_document(api)
 
@@ -115,7 +113,8 @@ def operators_app(
 
 
 def _framed_app(state: State, metrics: Metrics, access_log: AccessLog | None) -> web.Application:
-    app = web.Application(middlewares=[_frame(state, metrics, access_log)], client_max_size=BODY_BYTES_MAX)
+    middlewares = [*tracing.server_middlewares(), _frame(state, metrics, access_log)]
+    app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
     app[STATE], app[METRICS] = state, metrics
     app.add_routes([web.get("/livez", _is_alive), web.get("/problems/{code}", _problem_page)])
     return app
@@ -125,6 +124,8 @@ def _framed_app(state: State, metrics: Metrics, access_log: AccessLog | None) ->
 
 
 def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Middleware:
+    has_span = tracing.is_recording()  # then the trace has begun already
+
     @web.middleware
     async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = time.perf_counter()
@@ -132,12 +133,12 @@ def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Midd
         if request_id is None or not _SANE_REQUEST_ID.match(request_id):
             request_id = new_request_id()
         notes = request[NOTES] = Notes(request_id)
-        trace = tracing.begin(request.headers.get(tracing.HEADER))
+        trace = tracing.traceparent() if has_span else tracing.begin(request.headers.get(tracing.HEADER))
         state.in_flight += 1
         metrics.began()
         response: web.StreamResponse
         try:
-            if request.path not in _PROBES:
+            if request.path not in tracing.PROBES:  # a busy process is not a dead one
                 state.check_room()
             response = await handler(request)
         except Problem as problem:

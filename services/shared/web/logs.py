@@ -20,7 +20,7 @@ from aiohttp.http import HttpProcessingError
 from msgspec import Struct
 
 from services.shared.store.ids import now_ms, timestamp
-from services.shared.web.tracing import traceparent
+from services.shared.web.tracing import start_recording, traceparent
 
 _FLUSH_AFTER_S: Final = 0.1
 _LINES_MAX: Final = 256  # some 64 KiB: what a pipe takes at once
@@ -43,7 +43,8 @@ class LossyStream:
 
 
 def configure_logs(service: str) -> None:
-    """Set up the logs. Call it once, before the first line. `service` is in every line."""
+    """Set up the logs, and the spans if there is an OTLP address. Call it once, before the first line. `service` is in
+    every line. Raises `kvstore.StartupError`."""
     shared: list[Any] = [
         structlog.contextvars.merge_contextvars,
         with_trace,
@@ -64,6 +65,7 @@ def configure_logs(service: str) -> None:
     root = logging.getLogger()
     root.handlers = [_FromLogging()]
     root.setLevel(logging.WARNING)
+    start_recording(service)
 
 
 class _FromLogging(logging.Handler):

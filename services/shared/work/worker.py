@@ -71,6 +71,7 @@ class Worker:
         also_parked: AlsoParked | None = None,
         metrics: WorkMetrics | None = None,
     ) -> None:
+        tracing.trace_store(store)
         self._store = store
         self._handlers = handlers
         self._service = service
@@ -204,6 +205,10 @@ class Worker:
         """Make one attempt at a job. It runs in a task of its own, so the trace that it sets is not seen elsewhere.
         Raises only CancelledError."""
         tracing.resume(job.traceparent)
+        with tracing.work(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
+            await self._claim_and_attempt(job, revision, lease)
+
+    async def _claim_and_attempt(self, job: Job, revision: int, lease: int) -> None:
         try:
             run = await JobRun.claim(self._store, job, revision, lease)
             if run is None:
@@ -217,6 +222,7 @@ class Worker:
                 self._metrics.cut_off(job.kind)
                 raise
             self._metrics.ended(job.kind, ending, code)
+            tracing.note("job.outcome", code or ending.value, is_failure=ending is Ending.PARKED or code == INTERNAL)
         except ClaimLost:
             # This is usual: a webhook has asked for the same job meanwhile. A lost lease has a warning of its own.
             log.info("job has changed meanwhile", kind=job.kind, subject=job.subject)

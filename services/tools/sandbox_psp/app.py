@@ -37,6 +37,7 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from services.shared.private_files import Renewed, newest
+from services.shared.web import tracing
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.bodies import json_answer
 from services.tools.sandbox_psp.books import Books
@@ -69,7 +70,8 @@ def create_app(
     operations = Operations(books, failures, acquirer, faults, public_url)
     lists, customer = Lists(books, operations), Customer(books, acquirer)
     control = Control(books, failures, acquirer, webhooks, operations)
-    app = web.Application(middlewares=[_frame(books, api_key)], client_max_size=BODY_BYTES_MAX)
+    middlewares = [*tracing.server_middlewares(), _frame(books, api_key)]
+    app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
     app.add_routes(
         [
             web.post("/v1/charges", operations.authorise),

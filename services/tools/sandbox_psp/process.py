@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from services.orders.payments.loading import sandbox_secrets
 from services.shared.private_files import Renewed
+from services.shared.web import tracing
 from services.shared.web.connections import BoundedRunner, outgoing, raise_descriptor_limit
 from services.shared.web.logs import configure_logs
 from services.shared.web.serve import CannotServe, check_host, listening, stopped_by_signal
@@ -86,7 +87,9 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
         stack.push_async_callback(books.close)
         webhooks = None
         if options.webhook_url:
-            session = await stack.enter_async_context(aiohttp.ClientSession(connector=outgoing()))
+            session = await stack.enter_async_context(
+                aiohttp.ClientSession(connector=outgoing(), middlewares=tracing.client_middlewares())
+            )
             webhooks = Webhooks(books, failures, session, options.webhook_url, options.webhook_secrets)
             stack.push_async_callback(webhooks.close)
         acquirer = Acquirer(books, failures, webhooks)

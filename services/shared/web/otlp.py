@@ -1,0 +1,123 @@
+"""Records spans with OpenTelemetry's SDK, and sends them to a collector. It is imported only with an OTLP address.
+
+A thread sends the spans. If the collector is slow or dead, a bounded queue drops them, and no request waits.
+
+**Sampling.** Anybody can send a `traceparent`, so neither its flag nor its trace id may decide whether a trace is
+recorded. A keyed hash of the trace id decides. All processes have the key, so they record the same traces, and none has
+to trust another one. A stranger cannot tell which ids these are.
+"""
+
+from __future__ import annotations
+
+import atexit
+import hmac
+import math
+import threading
+from collections.abc import Mapping
+from typing import Any, Final
+
+from opentelemetry import trace
+from opentelemetry.context import Context
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.sdk.trace.sampling import Decision, Sampler, SamplingResult
+
+import kvstore
+from services.shared.private_files import variable
+
+_LAST_SPANS_S: Final = 1.0  # a stopping process waits this long for the collector. The SDK would wait for 30 s
+_SECRET_CHARS_MIN: Final = 16
+
+
+class Recorder:
+    """Makes the spans of one process. Raises `kvstore.StartupError` if a variable is wrong."""
+
+    def __init__(self, service: str) -> None:
+        sampler = _KeyedSampler(_ratio(), variable("TRACES_SECRET"))
+        try:
+            processor = BatchSpanProcessor(OTLPSpanExporter())
+        except ValueError as error:
+            raise kvstore.StartupError(f"an OTEL_ variable is wrong: {error}") from None
+        resource = Resource.create({"service.name": variable("OTEL_SERVICE_NAME") or service})
+        provider = TracerProvider(sampler, resource, shutdown_on_exit=False)
+        provider.add_span_processor(processor)
+        self._tracer = provider.get_tracer("services")
+        self._closing = threading.Event()
+
+        def shut_down() -> None:
+            self._closing.wait()
+            provider.shutdown()
+
+        # It starts now, because an interpreter that ends cannot start a thread.
+        self._closer = threading.Thread(target=shut_down, name="traces", daemon=True)
+        self._closer.start()
+        atexit.register(self.close)
+
+    def close(self, wait_s: float = _LAST_SPANS_S) -> None:
+        """Send the remaining spans, and wait at most `wait_s` for that."""
+        atexit.unregister(self.close)
+        self._closing.set()
+        self._closer.join(wait_s)
+
+    def begin(self, name: str, kind: str, parent: str, attributes: Mapping[str, str | int]) -> Recorded:
+        """Begin a span. `kind` names a `SpanKind`. `parent` is a valid `traceparent`, or empty for a new trace."""
+        context = Context()
+        if parent:
+            of_parent = trace.SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), is_remote=kind != "CLIENT")
+            context = trace.set_span_in_context(trace.NonRecordingSpan(of_parent), context)
+        span = self._tracer.start_span(name, context, trace.SpanKind[kind])
+        span.set_attributes(attributes)
+        return Recorded(span)
+
+
+class Recorded:
+    """A span that has begun. If its trace is not sampled, its methods do nothing."""
+
+    def __init__(self, span: trace.Span) -> None:
+        self._span = span
+        self.note, self.end = span.set_attribute, span.end
+        ids = span.get_span_context()
+        self.traceparent = f"00-{ids.trace_id:032x}-{ids.span_id:016x}-0{ids.trace_flags.sampled:d}"
+
+    def fail(self, code: str) -> None:
+        self._span.set_attribute("error.type", code)
+        self._span.set_status(trace.StatusCode.ERROR)
+
+    def link(self, other: Recorded) -> None:
+        self._span.add_link(other._span.get_span_context())
+
+
+class _KeyedSampler(Sampler):
+    def __init__(self, ratio: float, secret: str) -> None:
+        if 0 < ratio < 1 and len(secret) < _SECRET_CHARS_MIN:
+            raise kvstore.StartupError(
+                "without a secret, strangers could choose which traces are recorded: set TRACES_SECRET to the same "
+                f"{_SECRET_CHARS_MIN} or more random characters for all processes"
+            )
+        self._below = int(ratio * 2**64)
+        self._key = secret.encode()
+
+    def should_sample(self, parent_context: Context | None, trace_id: int, *more: Any, **named: Any) -> SamplingResult:
+        hashed = int.from_bytes(hmac.digest(self._key, trace_id.to_bytes(16), "sha256")[:8])
+        return SamplingResult(Decision.RECORD_AND_SAMPLE if hashed < self._below else Decision.DROP)
+
+    def get_description(self) -> str:
+        return "KeyedTraceIdRatio"
+
+
+def _ratio() -> float:
+    """Return the share of the traces to record, from 0 to 1. Raises `kvstore.StartupError`."""
+    sampler = variable("OTEL_TRACES_SAMPLER").lower().removeprefix("parentbased_") or "always_on"
+    given = {"always_on": "1", "always_off": "0", "traceidratio": variable("OTEL_TRACES_SAMPLER_ARG") or "1"}
+    try:
+        ratio = float(given[sampler])
+    except (KeyError, ValueError):
+        ratio = math.nan
+    if not 0 <= ratio <= 1:
+        raise kvstore.StartupError(
+            "set OTEL_TRACES_SAMPLER to always_on, always_off or traceidratio, and OTEL_TRACES_SAMPLER_ARG to a number "
+            "from 0 to 1"
+        )
+    return ratio

@@ -1,0 +1,203 @@
+"""Spans, as a collector gets them: one sale is one trace, and nobody pays for them who has not asked."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+
+import kvstore
+from services.shared.web import tracing
+from tests.cluster.harness import ROOT, until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+
+ADDRESS = "OTEL_EXPORTER_OTLP_ENDPOINT"
+Record = Callable[..., None]
+
+
+class Collector(NamedTuple):
+    """An OTLP/HTTP receiver. It keeps the bodies that it gets, and their spans."""
+
+    bodies: list[bytes]
+    spans: list[Any]
+
+    async def take(self, request: web.Request) -> web.Response:
+        self.bodies.append(await request.read())
+        for resource in ExportTraceServiceRequest.FromString(self.bodies[-1]).resource_spans:
+            self.spans.extend(span for scope in resource.scope_spans for span in scope.spans)
+        return web.Response()
+
+    async def span(self, name: str) -> Any:
+        async def has_it() -> bool:
+            return any(span.name == name for span in self.spans)
+
+        await until(has_it, PATIENCE_S, f"the span {name}")
+        return next(span for span in self.spans if span.name == name)
+
+    async def all_arrived(self) -> None:
+        """Wait for the spans that have ended so far."""
+        with tracing.work(name := f"mark {len(self.spans)}", "SERVER", None, {}):
+            pass
+        await self.span(name)
+
+    def paths(self, trace_id: bytes) -> set[str]:
+        """Return each span of a trace with its ancestors, as `root > child > span`."""
+        by_id = {span.span_id: span for span in self.spans if span.trace_id == trace_id}
+
+        def path(span: Any) -> str:
+            parent = by_id.get(span.parent_span_id)
+            return f"{path(parent)} > {span.name}" if parent is not None else str(span.name)
+
+        return set(map(path, by_id.values()))
+
+
+@pytest.fixture
+def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[Record]:
+    """Return a function that starts to record with these variables."""
+
+    def start(**variables: str) -> None:
+        for name, value in {ADDRESS: "http://127.0.0.1:1", **variables}.items():
+            monkeypatch.setenv(name, value)
+        tracing.start_recording("shop")
+
+    monkeypatch.setattr(tracing, "_recorder", None)
+    yield start
+    if tracing._recorder is not None:
+        tracing._recorder.close(0)
+
+
+@pytest.fixture
+async def collector(record: Record) -> AsyncIterator[Collector]:
+    made, app = Collector([], []), web.Application()
+    app.router.add_post("/v1/traces", made.take)
+    async with TestServer(app) as server:
+        record(**{ADDRESS: str(server.make_url("")), "OTEL_BSP_SCHEDULE_DELAY": "20"})
+        yield made
+        assert tracing._recorder is not None
+        await asyncio.to_thread(tracing._recorder.close, PATIENCE_S)
+
+
+async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
+        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
+        await (pages := Pages(store, paid, stack)).serve()
+        customer = await pages.customer("grace@example.com", "Grace Hopper")
+        await customer.buy({"cup": 1}, "tok_declined")
+        await customer.waits_for("The bank declined the card")
+        await customer.submit("pay", {"card": "tok_ok"})
+        await customer.waits_for("Paid €12.50", "#sums")
+        await customer.open("/grace@example.com?q=Hopper")
+        await collector.span("POST /v1/webhooks/{provider}")
+    await collector.all_arrived()
+
+    sale = await collector.span("POST /checkout")
+    paths = collector.paths(sale.trace_id)
+    placed = "POST /checkout > POST > POST /v1/orders"
+    charged = "POST /v1/orders/{id}/payments > job payment > provider authorise > POST /v1/charges"
+    assert {f"{placed} > kvstore Txn", f"POST /checkout > POST > {charged}", f"{placed} > {charged}"} <= paths
+    assert all(path.startswith("POST /checkout") for path in paths), "every span has its parent"
+    assert {span.trace_id for span in collector.spans if span.name == "POST /v1/charges"} == {sale.trace_id}
+    assert any(path.endswith("POST /v1/charges > POST > POST /v1/webhooks/{provider}") for path in paths)
+    second = await collector.span("POST /orders/{id}")
+    assert sale.trace_id in {
+        link.trace_id for s in collector.spans if s.trace_id == second.trace_id for link in s.links
+    }
+    registered = collector.paths((await collector.span("POST /register")).trace_id)
+    assert "POST /register > POST > POST /v1/users > kvstore Txn" in registered
+    sent = b"".join(collector.bodies)
+    assert [word for word in ("grace", "Hopper", "tok_", "Bearer", "eyJ", PASSWORD) if word.encode() in sent] == []
+
+
+async def test_the_spans_of_one_request_are_bounded(collector: Collector, store: kvstore.Client) -> None:
+    tracing.trace_store(store)
+    await store.get(b"a poll")
+    with tracing.work("stream", "SERVER", None, {}):
+        with pytest.raises(kvstore.Refused):
+            await store.add(b"secret", -1, min=0)
+        for _ in range(1000):
+            with tracing.call("call", {}):
+                pass
+    with tracing.work("request", "SERVER", None, {}):
+        later = asyncio.create_task(store.get(b"after the request"))
+    await later
+    await collector.all_arrived()
+    assert [span.name for span in collector.spans][:-1] == ["kvstore Add", *["call"] * 499, "stream", "request"]
+    assert b"out_of_range" in collector.bodies[0]
+    assert b"secret" not in collector.bodies[0]
+
+
+def test_a_stranger_cannot_choose_what_is_sampled(record: Record) -> None:
+    def sampled(secret: str, flags: str) -> set[int]:
+        record(OTEL_TRACES_SAMPLER="parentbased_traceidratio", OTEL_TRACES_SAMPLER_ARG="0.1", TRACES_SECRET=secret)
+        assert tracing._recorder is not None
+        tracing._recorder.close(PATIENCE_S)  # only the decisions matter
+        spans = {n: tracing._recorder.begin("", "SERVER", f"00-{n:032x}-{1:016x}-{flags}", {}) for n in range(1, 501)}
+        return {number for number, span in spans.items() if span.traceparent.endswith("-01")}
+
+    ours = sampled("a" * 16, "01")
+    assert 30 < len(ours) < 70
+    assert ours == sampled("a" * 16, "00") != sampled("b" * 16, "01")
+
+
+@pytest.mark.parametrize(
+    ("variables", "advice"),
+    [
+        ({ADDRESS: "collector:4317"}, "http://127.0.0.1:4318"),
+        ({"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"}, "http/protobuf"),
+        ({"OTEL_TRACES_SAMPLER": "jaeger_remote"}, "always_on"),
+        ({"OTEL_TRACES_SAMPLER": "traceidratio", "OTEL_TRACES_SAMPLER_ARG": "10"}, "from 0 to 1"),
+        ({"OTEL_TRACES_SAMPLER": "traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0.1"}, "TRACES_SECRET"),
+        ({"OTEL_BSP_MAX_QUEUE_SIZE": "0"}, "max_queue_size"),
+    ],
+)
+def test_a_wrong_variable_stops_the_start(record: Record, variables: dict[str, str], advice: str) -> None:
+    with pytest.raises(kvstore.StartupError, match=advice):
+        record(**variables)
+
+
+def test_a_missing_extra_stops_the_start(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "services.shared.web.otlp", raising=False)
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    with pytest.raises(kvstore.StartupError, match=r"pip install -e '\.\[traces\]'"):
+        record()
+
+
+PROGRAM = """
+import os, sys, kvstore
+import services.orders.app, services.orders.worker, services.pages.app, services.users.app
+from services.shared.web import app, logs, tracing
+
+logs.configure_logs("orders")
+tracing.trace_store(store := kvstore.connect("127.0.0.1:1"))
+assert (len(app.plain_app(store).middlewares), store.around_request, tracing.client_middlewares()) == (1, None, [])
+assert not [name for name in sys.modules if name.startswith(("opentelemetry", "google.protobuf"))]
+
+os.environ.update(OTEL_EXPORTER_OTLP_ENDPOINT=sys.argv[1], OTEL_EXPORTER_OTLP_TIMEOUT="3600")
+logs.configure_logs("orders")
+for _ in range(5000):
+    with tracing.work("request", "SERVER", None, {}) as span:
+        assert span is not None
+"""
+
+
+def test_without_an_address_nothing_is_loaded_and_a_silent_collector_holds_up_nothing() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        command = [sys.executable, "-c", PROGRAM, f"http://127.0.0.1:{silent.getsockname()[1]}"]
+        plain = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
+        ran = subprocess.run(command, cwd=ROOT, env=plain, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert 1 <= len(ran.stdout.splitlines()) <= 5, "the log says that spans are dropped, but not for each of them"
