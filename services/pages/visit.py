@@ -87,6 +87,7 @@ class Visit:
         self._to_users, self._to_orders = headers, dict(headers)
         self.users = Service(backends.users, self._to_users)
         self.orders = Service(backends.orders, self._to_orders)
+        self.services = (self.orders, self.users)
         self.set_user(memory.user)
 
     # --- the visitor --------------------------------------------------------------------------------------------------

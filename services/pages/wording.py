@@ -80,6 +80,7 @@ EVENTS_FOR_STAFF: Final = frozenset(
     | {f"payment.{state}" for state in ("created", "authorising", "unknown", "authorised", "capturing", "voiding")}
 )
 ROLES: Final = {"customer": N_("Customer"), "staff": N_("Staff"), "admin": N_("Admin")}
+SERVICES: Final = {"orders": N_("Orders"), "users": N_("Accounts")}
 PARTIES: Final = {
     "customer": N_("Waiting for the customer"),
     "shop": N_("Waiting for the shop"),

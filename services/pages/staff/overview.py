@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from datetime import date, datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from services.contracts.orders import OrderBody, StaffOrderBody, StatisticsBody
-from services.pages.backend import Refusal
+from services.pages.backend import Refusal, Service
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.visit import Visit
@@ -34,11 +34,30 @@ def day_of(visit: Visit, name: str) -> date | None:
     return day
 
 
-async def _late_jobs(visit: Visit) -> DueJobsBody | None:
-    """Return the jobs that wait for a worker, if they have waited for too long. Raises `Refusal`."""
-    due = await visit.orders.get("/v1/due-jobs", DueJobsBody)
-    is_late = due.due_since is not None and visit.reader.now() - datetime.fromisoformat(due.due_since) > _LATE
-    return due if is_late else None
+class Queue(NamedTuple):
+    """The failed jobs of one service. `late` has the jobs that wait for a worker, if they have waited for too long."""
+
+    service: str
+    parked: paging.Page[ParkedJobBody]
+    waiting: paging.Page[WaitingJobBody]
+    late: DueJobsBody | None
+
+
+async def _queues(visit: Visit) -> list[Queue]:
+    """Return the queue of each service that is not away. Raises `Refusal`."""
+
+    async def read(service: Service) -> Queue:
+        after = {state: visit.parameter(f"{service.name}_{state}_after") for state in ("parked", "waiting")}
+        parked, waiting, due = await asyncio.gather(
+            service.page("/v1/parked-jobs", paging.Page[ParkedJobBody], _JOBS_SHOWN, starting_after=after["parked"]),
+            service.page("/v1/waiting-jobs", paging.Page[WaitingJobBody], _JOBS_SHOWN, starting_after=after["waiting"]),
+            service.get("/v1/due-jobs", DueJobsBody),
+        )
+        is_late = due.due_since is not None and visit.reader.now() - datetime.fromisoformat(due.due_since) > _LATE
+        return Queue(service.name, parked, waiting, due if is_late else None)
+
+    queues = await asyncio.gather(*(visit.optional(service, read(service)) for service in visit.services))
+    return [queue for queue in queues if queue is not None]
 
 
 async def show_overview(visit: Visit) -> View:
@@ -53,13 +72,11 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = day_of(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    urgent, lists, statistics, parked, waiting, late = await asyncio.gather(
+    urgent, lists, statistics, queues = await asyncio.gather(
         attention(),
         asyncio.gather(*(orders(waits_for=name) for name in WORK_LISTS)),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
-        visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody]),
-        visit.orders.page("/v1/waiting-jobs", paging.Page[WaitingJobBody], _OF_EACH_LIST),
-        _late_jobs(visit),
+        _queues(visit),
     )
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
@@ -68,9 +85,7 @@ async def show_overview(visit: Visit) -> View:
         "staff/overview.html",
         urgent=urgent,
         lists={name: page for name, page in zip(WORK_LISTS, lists, strict=True) if page.data or page.has_more},
-        parked=parked,
-        waiting=waiting,
-        late=late,
+        queues=queues,
         day=day,
         statistics=statistics,
         revenue={
@@ -81,27 +96,24 @@ async def show_overview(visit: Visit) -> View:
 
 
 async def show_jobs(visit: Visit) -> View:
-    page, after = visit.orders.page, visit.parameter
-    parked, waiting = await asyncio.gather(
-        page("/v1/parked-jobs", paging.Page[ParkedJobBody], _JOBS_SHOWN, starting_after=after("parked_after")),
-        page("/v1/waiting-jobs", paging.Page[WaitingJobBody], _JOBS_SHOWN, starting_after=after("waiting_after")),
-    )
-    return View("staff/jobs.html", parked=parked, waiting=waiting, late=await _late_jobs(visit))
+    return View("staff/jobs.html", queues=await _queues(visit))
 
 
-def _job(visit: Visit) -> str:
-    """Return the form's job as a part of a path. The subject of a mail has slashes."""
-    return f"{visit.name('kind')}/{quote(visit.text('subject').replace('.', ''), safe='')}"
+async def _try_job(visit: Visit, state: str, verb: str) -> None:
+    """Have the form's job tried now, at the service that has it."""
+    subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of a mail has slashes
+    service = visit.users if visit.text("service") == "users" else visit.orders
+    headers = {"Idempotency-Key": visit.header_value("key")}
+    await service.send("POST", f"/v1/{state}-jobs/{visit.name('kind')}/{subject}/{verb}", headers=headers)
+    visit.say(N_("A worker tries the job now."))
 
 
 async def retry_job(visit: Visit) -> None:
-    await visit.command(f"/v1/parked-jobs/{_job(visit)}/retry")
-    visit.say(N_("A worker tries the job now."))
+    await _try_job(visit, "parked", "retry")
 
 
 async def run_job(visit: Visit) -> None:
-    await visit.command(f"/v1/waiting-jobs/{_job(visit)}/run")
-    visit.say(N_("A worker tries the job now."))
+    await _try_job(visit, "waiting", "run")
 
 
 JOB_ACTIONS: Final = {"retry": retry_job, "run": run_job}

@@ -8,8 +8,9 @@ from datetime import timedelta
 import aiohttp
 import pytest
 
-from services.pages.staff import overview
+from services.pages.staff import audit, overview
 from services.shared.store.owners import Service
+from services.shared.web import audit_api
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.seed.drawings import picture_for
@@ -148,10 +149,33 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
     await admin.submit("end-sessions")
 
 
-async def test_a_parked_mail_says_what_it_waits_for_and_can_be_tried_again(pages: Pages) -> None:
+async def test_the_parked_jobs_of_both_services_are_shown_and_can_be_tried_again(pages: Pages) -> None:
     staff = await pages.staff()
-    await pages.store.txn(success=[jobs.put(Service.ORDERS, "users.unknown", "password-reset/1/ab_c")])
-    await staff.open("/staff/jobs")
-    await staff.waits_for("It waits for a person", "#parked")
-    await staff.submit(staff.forms().pop())
-    assert "A worker tries the job now" in staff.text()
+    await pages.store.txn(success=[jobs.put(service, "unknown", "password-reset/1/ab_c") for service in Service])
+    await (await staff.open("/staff")).waits_for("Jobs that wait for a person: 2", "#attention")
+    for service in ("users", "orders"):
+        await (await staff.open("/staff/jobs")).submit(f"try-{service}-unknown-password-reset/1/ab_c")
+        assert "A worker tries the job now" in staff.text()
+
+
+async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    for _ in range(2):
+        await (await admin.open("/staff/products/cup")).submit("stock", {"delta": 1, "reason": "found"})
+        await (await admin.open("/account/addresses")).submit("add", ADDRESS)
+
+    async def actions(query: str) -> list[str]:
+        found = (await admin.open(f"/staff/audit?{query}")).text(".action").split()
+        while older := admin.page.select("a[rel=next]"):
+            found += (await admin.open(str(older[0]["href"]))).text(".action").split()
+        return [action for action in found if action != "read_audit"]
+
+    whole = await actions("")
+    assert whole[:4] == ["address_added", "adjust_stock"] * 2
+    monkeypatch.setattr(audit, "_ENTRIES_SHOWN", 3)
+    assert await actions("") == whole
+    # Now the user service has empty pages, and more to come. They must not hide entries of the order service.
+    monkeypatch.setattr(audit_api, "SCANNED_MAX", 1)
+    assert await actions("action=adjust_stock") == ["adjust_stock"] * whole.count("adjust_stock")
+    assert "adjust_stock" not in await actions("of=users")
+    assert "The search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")

@@ -59,6 +59,7 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
     for path, expected in {
         f"/orders/{order['id']}": [303, 404, 200, 200],
         f"/staff/orders/{order['id']}": [303, 403, 200, 200],
+        "/staff/audit": [303, 403, 403, 200],
         "/cluster": [303, 403, 200, 200],
     }.items():
         for visitor, status in zip(visitors, expected, strict=True):
@@ -111,8 +112,17 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
 
 async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
-    paths = ["/", "/products/cup", "/staff", "/staff/orders", "/staff/products", "/staff/customers", "/cluster"]
-    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "of", "lang"]
+    paths = [
+        "/",
+        "/products/cup",
+        "/staff",
+        "/staff/orders",
+        "/staff/products",
+        "/staff/customers",
+        "/staff/audit",
+        "/cluster",
+    ]
+    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "of", "about", "lang"]
     for value in ("%00", "%ff%fe", "9999-12-31", "x" * 600, "%0d%0aX:y", "%5Cx"):
         for path in paths:
             url = URL(f"{pages.server.make_url(path)}?{'&'.join(f'{name}={value}' for name in names)}", encoded=True)

@@ -1,0 +1,64 @@
+"""The audit logs of both services, as one list. The services show them only to admins.
+
+A cursor is a place in time, and means the same at both services. So one cursor leads to the next page of both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.staff.overview import day_of
+from services.pages.visit import Visit
+from services.pages.wording import SERVICES
+from services.shared.web import paging
+from services.shared.web.audit_api import AuditEntryBody
+
+_ENTRIES_SHOWN: Final = 25
+
+
+class Row(NamedTuple):
+    service: str
+    entry: AuditEntryBody
+
+
+def merged(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) -> paging.Page[Row]:
+    """Return the newest `limit` entries of some pages, which are by service. If a service has more entries, the result
+    ends where its page ends. Otherwise the next page would skip the entries that come between."""
+    rows = [Row(service, entry) for service, page in pages.items() for entry in page.data]
+    rows.sort(key=lambda row: paging.after_cursor(row.entry.cursor))
+    ends = [page.next_cursor for page in pages.values() if page.next_cursor is not None]
+    if len(rows) > limit:
+        ends.append(rows[limit - 1].entry.cursor)
+    if not ends:
+        return paging.Page(rows, False, None)
+    end = min(ends, key=paging.after_cursor)
+    shown = [row for row in rows if paging.after_cursor(row.entry.cursor) <= paging.after_cursor(end)]
+    return paging.Page(shown, True, end)
+
+
+async def show_audit(visit: Visit) -> View:
+    first_day, last_day = day_of(visit, "from"), day_of(visit, "to")
+    filters = {
+        **{name: visit.parameter(name) for name in ("about", "user", "action", "starting_after")},
+        "since": visit.reader.midnight(first_day) if first_day else None,
+        "until": visit.reader.midnight(last_day, 1) if last_day else None,
+    }
+    asked = [service for service in visit.services if visit.parameter("of") in ("", service.name)]
+    calls = [service.page("/v1/audit", paging.Page[AuditEntryBody], _ENTRIES_SHOWN, **filters) for service in asked]
+    try:
+        found = await asyncio.gather(*map(visit.optional, asked, calls))
+    except Refusal as refusal:
+        if refusal.code != "invalid_parameter":
+            raise
+        visit.refusal, found = refusal, []
+    pages = {str(service.name): page for service, page in zip(asked, found, strict=False) if page is not None}
+    services = [(name, visit.reader.text(label)) for name, label in SERVICES.items()]
+    return View("staff/audit.html", page=merged(pages, _ENTRIES_SHOWN), services=services)
+
+
+PAGES: Final = [Page("/staff/audit", show_audit, Who.STAFF)]
