@@ -1,4 +1,4 @@
-"""The checks that all options of `python -m services` get, and how its commands print their result."""
+"""The checks that all options of the shop's commands get, and how the commands print their result."""
 
 from __future__ import annotations
 

@@ -21,7 +21,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar, cast
-from urllib.parse import quote
 
 import structlog
 
@@ -131,15 +130,6 @@ def access_key(directory: Path, name: str) -> str:
     if owner != name or not found:
         raise kvstore.StartupError(f"{path} needs one line, {name}:SECRET. To get a new secret, delete the file")
     return found
-
-
-def url_with_key(endpoints: str, name: str) -> str:
-    """Return the URL of the store of `make run` with an access key. If that store has no access keys, return
-    `endpoints`, the addresses of its nodes. Raises `kvstore.StartupError`."""
-    if not (ACCESS / ADMIN).exists():
-        return endpoints
-    access_key(ACCESS, name)
-    return f"kvstore://{endpoints}?secret_file={quote(str((ACCESS / name).absolute()))}"
 
 
 def _kept(path: Path, before: str = "") -> str:

@@ -8,7 +8,7 @@ record: a read of it shows that the store has a quorum.
 
 | access key | is for |
 |---|---|
-| `users` | the user service, and the commands that do a part of its work (`COMMANDS`) |
+| `users` | the user service, and the commands that do a part of its work |
 | `orders` | the order service |
 | `worker` | the workers of the order service |
 | `pages` | the pages in the browser. It reads and writes no record. `/cluster` only asks the nodes for their state |
@@ -25,7 +25,6 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from services.shared.private_files import ADMIN
 from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.owners import Service
 from services.shared.web.app import READY_KEY
@@ -77,9 +76,3 @@ PROGRAMS: Final = {
     Service.USERS: ("users", "pages", "audit", "backup"),
     Service.ORDERS: ("orders", "worker", "pages", "audit", "backup"),
 }
-COMMANDS: Final = dict.fromkeys(("create-staff", "flash-sale", "rotate-keys", "shoppers"), "users")
-
-
-def key_of(command: str) -> str:
-    """Return the name of the access key that a command of `python -m services` uses."""
-    return command if command in RIGHTS else COMMANDS.get(command, ADMIN)

@@ -199,7 +199,7 @@ async def test_create_staff(tmp_path: Path) -> None:
             assert len((await SigningKeys(store).published()).keys) == 3
             entries = (await store.range(prefix=b"users/audit/entry/")).records
         assert json.loads(entries[0].value)["action"] == "signing_keys_rotated"
-        code, output = await command("rotate-master-key", "users", "--endpoints", cluster.endpoints)
+        code, output = await command("users", "rotate-master-key", "--endpoints", cluster.endpoints)
         assert (code, "Keep the old key" in output) == (0, True), output
         code, output = await command("orders", "--endpoints", cluster.endpoints, ORDERS_MASTER_KEY="another" * 5)
         assert (code, "[wrong_master_key]" in output) == (1, True), output

@@ -18,7 +18,6 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvstore
-from services.__main__ import create_staff as create_staff_command
 from services.orders import job_handlers
 from services.orders.order.draft import ATTENTION_CODES_MAX
 from services.orders.payments import reconciliation_rules
@@ -26,6 +25,7 @@ from services.orders.payments.loading import load_provider
 from services.orders.payments.provider import Provider
 from services.shared.web.app import operators_app
 from services.shared.web.tokens import Role
+from services.users.command import create_staff as create_staff_command
 from services.users.mailers import Mail, load_mailer, send
 from services.users.service import create_staff
 from tests.cluster.harness import ROOT

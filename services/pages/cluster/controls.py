@@ -1,6 +1,6 @@
 """The buttons of the page `/cluster`: kill a node, and start a flash sale.
 
-This is only their interface. A real shop does not have them. `services/tools/demo/controls.py` has those of `make run`.
+This is only their interface. A real shop does not have them. `demo_controls.py` has those of `make run`.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def run_workers(count: int, serving: Serving) -> int:
     _check_free(serving.host, serving.port)
     if serving.metrics_port is not None:
         _check_free(serving.metrics_host, serving.metrics_port)
-    command = [sys.executable, "-m", "services", *sys.argv[1:], "--workers=1", "--shared-port"]
+    command = [sys.executable, *sys.orig_argv[1:], "--workers=1", "--shared-port"]
     with tempfile.TemporaryDirectory(prefix="services-metrics-") as directory:
         return asyncio.run(_Workers(command, count, directory).run())
 

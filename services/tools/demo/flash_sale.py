@@ -28,10 +28,10 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.states import OrderState
 from services.pages.cluster.controls import Sale
+from services.pages.cluster.local_cluster import DemoFailed
 from services.shared.private_files import secret
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role
-from services.tools.demo.cluster import DemoFailed
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from services.tools.shoppers.tally import Tally

@@ -1,4 +1,4 @@
-"""`python -m services flash-sale`. All commands import this file, so it imports the sale only when that runs."""
+"""`python -m services flash-sale`. All tools import this file, so it imports the sale only when that runs."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ import msgspec
 import uvloop
 
 import kvstore
+from services.shared.command_line import Command, endpoints_option
+from services.shared.store.owners import Service
 from services.shared.web.serve import follow_parent, stopped_by_signal
 
 _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 
 
-@click.command("flash-sale")
+@click.command("flash-sale", cls=Command)
+@endpoints_option("users", Service.USERS)
 @click.option("--users-url", default="http://127.0.0.1:8001", show_default=True)
 @click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True)
 @click.option("--pieces", type=click.IntRange(1, 10_000), default=500, show_default=True)

@@ -31,8 +31,8 @@ import msgspec
 from rich.markup import escape
 
 import kvstore
+from services.pages.cluster.local_cluster import DemoFailed, LocalCluster
 from services.shared.web.tokens import Role
-from services.tools.demo.cluster import DemoFailed, LocalCluster
 from services.tools.demo.order_life import OrderLife, post, stock_of
 from services.tools.demo.report import Report, Step
 from services.tools.seed.drawings import picture_for

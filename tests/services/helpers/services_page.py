@@ -118,7 +118,7 @@ def options() -> str:
     """Return a table with each option once, and the commands that have it."""
     found: dict[str, tuple[click.Option, list[str]]] = {}
     for name in COMMANDS:
-        for option in commands.commands[name].params:
+        for option in commands.get_command(click.Context(commands), name).params:
             assert isinstance(option, click.Option)
             if not option.hidden:
                 found.setdefault(_spelt(option), (option, []))[1].append(name)
@@ -151,7 +151,7 @@ def _default(option: click.Option, names: list[str]) -> str:
         return "on" if option.default else "off"
     defaults = []
     for name in names:
-        command = commands.commands[name]
+        command = commands.get_command(click.Context(commands), name)
         same = next(one for one in command.params if one.name == option.name)
         value = same.get_default(click.Context(command))
         if value not in (None, (), False) and not isinstance(value, enum.Enum):  # click's mark for "no default"

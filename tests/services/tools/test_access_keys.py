@@ -7,28 +7,19 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from services.shared.local_shop import FIRST
 from services.shared.private_files import ACCESS, ADMIN, access_key
 from services.tools.access_keys import give_access
-from services.tools.rights import COMMANDS, RIGHTS, key_of
+from services.users.command import rotate_master_key
 from tests.kvstore.server.test_access import ALL, SECRET, code_of, served
 
 
-def test_each_command_has_a_key() -> None:
-    from services.__main__ import main
-
-    of_kvstore = {"backup", "redis"}
-    assert {*COMMANDS, *RIGHTS} - of_kvstore <= set(main.commands)
-    assert [key_of(name) for name in ("worker", "create-staff", "demo")] == ["worker", "users", ADMIN]
-
-
 def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from services.__main__ import DEV_ENDPOINTS, rotate_master_key
-
     def endpoints(*arguments: str) -> str:
-        return str(rotate_master_key.make_context("rotate-master-key", ["users", *arguments]).params["endpoints"])
+        return str(rotate_master_key.make_context("rotate-master-key", list(arguments)).params["endpoints"])
 
     monkeypatch.chdir(tmp_path)
-    assert endpoints() == DEV_ENDPOINTS
+    assert endpoints() == FIRST.endpoints
     access_key(ACCESS, ADMIN)
     found = kvstore.connect(endpoints())._credentials
     assert found is not None

@@ -19,9 +19,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, _runs_kvstore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
-from services.tools.demo.cluster import DemoFailed, LocalCluster, _runs_kvstore
 from tests.cluster.harness import ROOT, free_ports
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import ServiceProcess, WorkerProcess

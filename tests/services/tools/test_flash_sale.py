@@ -12,8 +12,8 @@ import pytest
 
 import kvstore
 from services.pages.cluster.controls import ControlRefused, Controls, Sale
-from services.tools.demo.cluster import DevCluster, DevNode
-from services.tools.demo.controls import DemoControls
+from services.pages.cluster.demo_controls import DemoControls
+from services.pages.cluster.local_cluster import DevCluster, DevNode
 from services.tools.demo.flash_sale import FlashSale, SaleOptions, checked
 from tests.cluster.harness import ClusterProcesses, until
 from tests.patience import PATIENCE_S

@@ -32,7 +32,7 @@ async def test_a_service_that_starts_again_refuses_another_cluster(
     "command",
     [
         ["audit"],
-        ["rotate-master-key", "users"],
+        ["users", "rotate-master-key"],
         ["rotate-keys", "--drop-old"],
         ["create-staff", "--role", "admin", "--email", "ada@shop.example"],
     ],

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.pages.cluster.controls import ControlRefused, Sale
-from services.tools.demo.cluster import DemoFailed, LocalCluster
+from services.pages.cluster.local_cluster import DemoFailed, LocalCluster
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
 

@@ -1,0 +1,145 @@
+"""`python -m services.orders`: runs the order service, or one of its workers."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import click
+import uvloop
+
+from services.shared.command_line import (
+    INSECURE_HELP,
+    Commands,
+    F,
+    allowance,
+    allowance_option,
+    endpoints_option,
+    metrics_options,
+    serve,
+    serving_options,
+)
+from services.shared.options import print_done
+from services.shared.store.owners import Service
+
+
+def provider_options(command: F) -> F:
+    command = click.option(
+        "--psp-url", envvar="SANDBOX_PSP_URL", default="http://127.0.0.1:8003", show_default=True,
+        help="Address of the sandbox payment provider.",
+    )(command)  # fmt: skip
+    return click.option(
+        "--provider", help="module:function that returns your payment provider. Default: the sandbox provider."
+    )(command)
+
+
+@click.group(cls=Commands, invoke_without_command=True)
+@endpoints_option("orders")
+@serving_options(8002)
+@allowance_option(4096)
+@click.option(
+    "--users-url", default="http://127.0.0.1:8001", show_default=True,
+    help="Address of the user service, which publishes the keys that verify tokens.",
+)  # fmt: skip
+@provider_options
+@click.option(
+    "--pay-within-minutes",
+    type=click.FloatRange(0.01, 7 * 24 * 60),
+    default=30.0,
+    show_default=True,
+    help="Time to pay an order. After that the order expires, and its goods can be sold to others.",
+)
+@click.option(
+    "--order-pieces",
+    type=click.IntRange(1),
+    default=1_000_000,
+    show_default=True,
+    help="The most pieces of one product in an order.",
+)
+@click.option(
+    "--unpaid-orders",
+    type=click.IntRange(1),
+    default=10,
+    show_default=True,
+    help="A customer with this many unpaid orders in a day cannot order scarce products.",
+)
+@click.option(
+    "--unpaid-pieces", type=click.IntRange(1), default=10, show_default=True,
+    help="The most pieces of a scarce product that a customer's unpaid orders may hold.",
+)  # fmt: skip
+def main(
+    users_url: str,
+    provider: str | None,
+    psp_url: str,
+    pay_within_minutes: float,
+    order_pieces: int,
+    unpaid_orders: int,
+    unpaid_pieces: int,
+    customer_kib_per_day: int,
+    **options: Any,
+) -> None:
+    """Run the order service: from products to returns.
+
+    It serves products, stock, carts, orders, payments, shipments and returns. It needs a store, a `worker`, and a
+    payment provider. It takes the tokens of the user service, and goes on while that is away. To try it, type
+    `make run`, and open http://127.0.0.1:8002/docs.
+
+    \b
+    Variables:
+      KVSTORE_URL                  the store of this service
+      KVSTORE_CLUSTER_FILE         a file that keeps the id of that store
+      ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
+      ORDERS_KEY_SERVICE           module:function of a key management service, instead
+      SANDBOX_PSP_API_KEY          for the sandbox provider. Default: a file in data/secrets
+      SANDBOX_PSP_WEBHOOK_SECRETS  the same
+    """
+    from services.orders.app import Settings, create_app
+    from services.orders.catalogue.limits import Limits
+    from services.orders.payments.loading import load_provider
+
+    limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
+    settings = Settings(
+        users_url=users_url,
+        provider=load_provider(provider, psp_url),
+        pay_within_s=pay_within_minutes * 60,
+        limits=limits,
+        allowance=allowance("orders", customer_kib_per_day),
+    )
+    serve("orders", partial(create_app, settings=settings), **options)
+
+
+@main.command()
+@endpoints_option("worker")
+@provider_options
+@metrics_options
+@click.option("--insecure", is_flag=True, help=INSECURE_HELP)
+def worker(
+    endpoints: str, provider: str | None, psp_url: str, metrics_port: int | None, metrics_host: str, insecure: bool
+) -> None:
+    """Run a worker for background work.
+
+    Workers charge and refund payments, and let unpaid orders expire. Without a worker, no order gets paid.
+
+    A worker needs no master key. For the sandbox provider, it needs SANDBOX_PSP_API_KEY and
+    SANDBOX_PSP_WEBHOOK_SECRETS, as the service does.
+    """
+    from services.orders.payments.loading import load_provider
+    from services.orders.worker import Listener, run_worker
+    from services.shared.web.logs import configure_logs
+
+    configure_logs("worker")
+    listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None
+    run_worker(endpoints, load_provider(provider, psp_url), listener)
+
+
+@main.command("rotate-master-key")
+@endpoints_option("orders")
+def rotate_master_key(endpoints: str) -> None:
+    """Protect the personal data of this service with a new master key.
+
+    No record has to be encrypted again, and running processes go on. If you keep the key in the variable
+    ORDERS_MASTER_KEY or in a key management service, first make a new key there.
+    """
+    from services.shared.customer_keys import rotate_master_key as rotate
+
+    print_done(uvloop.run(rotate(endpoints, Service.ORDERS)))

@@ -1,0 +1,9 @@
+"""`python -m services.pages`: see command.py."""
+
+from services.shared.installed import missing_packages_explained
+
+if __name__ == "__main__":
+    with missing_packages_explained():
+        from services.pages.command import main
+
+        main()

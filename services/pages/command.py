@@ -1,0 +1,57 @@
+"""`python -m services.pages`: runs the pages for browsers."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import click
+
+from services.shared.command_line import (
+    Command,
+    endpoints_option,
+    serve,
+    serving_options,
+    users_endpoints_option,
+)
+from services.shared.web.serve import is_loopback
+
+
+@click.command(cls=Command)
+@endpoints_option("pages")
+@serving_options(8000)
+@click.option("--users-url", default="http://127.0.0.1:8001", show_default=True, help="Address of the user service.")
+@click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True, help="Address of the order service.")
+@click.option("--name", default="kvstore shop", show_default=True, help="The name of the shop, on each page.")
+@click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
+@click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
+@users_endpoints_option("pages")
+@click.option(
+    "--demo", "demo_dir", default="", metavar="DIRECTORY",
+    help="Let anybody on this machine kill nodes and start a flash sale. Name the --data-dir of `kvstore dev`.",
+)  # fmt: skip
+def main(
+    users_url: str,
+    orders_url: str,
+    name: str,
+    public_url: str,
+    time_zone: str,
+    users_endpoints: str,
+    demo_dir: str,
+    **options: Any,
+) -> None:
+    """Run the pages for browsers: the shop, the back office, and the cluster.
+
+    They need both services, and ask the store only for its status. To try them, type `make run`.
+
+    PAGES_SECRET encrypts the cookies. If it is not set, the command makes a file for it in data/secrets. Start both
+    services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one client.
+    """
+    from services.pages.app import checked_site, create_app
+    from services.pages.cluster.demo_controls import DemoControls
+
+    site = checked_site(users_url, orders_url, name, public_url, time_zone, users_endpoints, is_demo=bool(demo_dir))
+    if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
+        raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")
+    controls = partial(DemoControls, data_dir=demo_dir, users_url=site.users_url, orders_url=site.orders_url)
+    serve("pages", partial(create_app, site=site, open_controls=controls if demo_dir else None), **options)

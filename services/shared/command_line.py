@@ -1,0 +1,188 @@
+"""What the commands of all services have in common: options, errors, and the start of a service.
+
+Exit codes: 0 success; 1 failure, and standard error says why; 2 wrong usage. `audit` has exit codes of its own.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+import click
+from click.core import ParameterSource
+
+import kvstore
+from services.shared.local_shop import local_store
+from services.shared.options import check_options, drop_output
+from services.shared.problems import Problem
+from services.shared.store.owners import Service
+from services.shared.web.limits import Allowance
+from services.shared.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
+
+INSECURE_HELP: Final = "Allow http on an address that other machines can reach."
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Command(click.Command):
+    """A command that checks its options, and prints an expected error as one line, without a traceback."""
+
+    def __init__(self, *arguments: Any, **settings: Any) -> None:
+        super().__init__(*arguments, **settings)
+        self.context_settings["help_option_names"] = ["-h", "--help"]
+        check_options(self)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except Problem as problem:
+            raise click.ClickException(f"{problem.kind.title}: {problem.detail} [{problem.code}]") from None
+        except (kvstore.KvError, CannotServe, ValueError, OSError) as error:
+            drop_output()
+            raise click.ClickException(str(error)) from None
+
+
+class Commands(Command, click.Group):
+    """The command of a service. Alone, it runs the service. With the name of another command, it runs only that."""
+
+    command_class = Command
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args and not args[0].startswith("-"):
+            ctx.args = args  # the options of the service are not read at all
+            return []
+        ctx.allow_extra_args = False
+        return click.Command.parse_args(self, ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        if not ctx.args:
+            return super().invoke(ctx)
+        name, command, arguments = self.resolve_command(ctx, ctx.args)
+        assert command is not None, "otherwise click has raised a usage error"
+        with command.make_context(name, arguments, parent=ctx) as inner:
+            return command.invoke(inner)
+
+
+def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F], F]:
+    """Return the option that says where the store is. Its default is the store that `make run` has for this service,
+    with the access key of this name."""
+
+    def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
+        return local_store(service).url(key) if endpoints is None else endpoints
+
+    return click.option(
+        "--endpoints",
+        envvar=["KVSTORE_URL", "KVSTORE_ENDPOINTS"],
+        show_default="that of `make run`",
+        callback=with_own_key,
+        is_eager=True,
+        help="The store: its nodes, as host:port,host:port, or a URL, as kvstore://host:port,host:port. Without this "
+        "option, the environment variable KVSTORE_URL is used if it is set.",
+    )
+
+
+def users_endpoints_option(key: str) -> Callable[[F], F]:
+    """Return the option of a command that works with the stores of both services. Its value is empty if they share
+    one. The command also needs `endpoints_option`."""
+
+    def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
+        if endpoints is not None:
+            return endpoints
+        of_users = local_store(Service.USERS)
+        is_local = ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT
+        return of_users.url(key) if is_local and of_users != local_store(Service.ORDERS) else ""
+
+    return click.option(
+        "--users-endpoints",
+        envvar="KVSTORE_USERS_URL",
+        callback=with_own_key,
+        help="The store of the user service, if it has its own. Then --endpoints is that of the order service. "
+        "Without this option, KVSTORE_USERS_URL is used if it is set.",
+    )
+
+
+def metrics_options(command: F) -> F:
+    command = click.option(
+        "--metrics-port", type=click.IntRange(1, 65535), show_default="none",
+        help="Port for operators: /metrics, /livez, and /readyz with its reason.",
+    )(command)  # fmt: skip
+    return click.option("--metrics-host", default="127.0.0.1", show_default=True, help="Address for --metrics-port.")(
+        command
+    )
+
+
+def allowance_option(default_kib: int) -> Callable[[F], F]:
+    return click.option(
+        "--customer-kib-per-day",
+        type=click.IntRange(0, 1_000_000_000),
+        default=default_kib,
+        show_default=True,
+        help="The most that one customer may have this service store in a day, in KiB. 0: no limit. An order of ten"
+        " products takes some 5 KiB, and any other change 1 or 2. Each worker process counts for itself.",
+    )
+
+
+def serving_options(default_port: int) -> Callable[[F], F]:
+    def decorate(command: F) -> F:
+        command = metrics_options(command)
+        command = click.option("--shared-port", is_flag=True, hidden=True)(command)
+        command = click.option(
+            "--requests-per-minute",
+            type=click.IntRange(0, 1_000_000_000),
+            default=0,
+            show_default="no limit",
+            help="The most that one signed-in user, or one address without a user, may send. Each worker process counts"
+            " for itself.",
+        )(command)
+        command = click.option(
+            "--workers",
+            type=click.IntRange(1, WORKERS_MAX),
+            default=1,
+            show_default=True,
+            help="Number of processes that share this port. Use one for each core that the service may have.",
+        )(command)
+        command = click.option(
+            "--trusted-proxy",
+            "trusted_proxies",
+            multiple=True,
+            help="Address or network of proxies whose X-Forwarded-For header is believed, such as 127.0.0.1 or"
+            " 10.0.0.0/8. May be repeated. The proxy must set this header, and not only pass it on.",
+        )(command)
+        command = click.option("--insecure", is_flag=True, help=INSECURE_HELP)(command)
+        command = click.option(
+            "--key", default="", metavar="FILE", help="The private key of --certificate, if it is not beside it."
+        )(command)
+        command = click.option(
+            "--certificate",
+            default="",
+            metavar="FILE",
+            help="Speak https, with this certificate (PEM). A renewed file is taken up without a restart.",
+        )(command)
+        command = click.option("--access-log/--no-access-log", default=True, help="Log each request.")(command)
+        command = click.option("--port", type=click.IntRange(0, 65535), default=default_port, show_default=True)(
+            command
+        )
+        return click.option("--host", default="127.0.0.1", show_default=True)(command)
+
+    return decorate
+
+
+def allowance(service: str, customer_kib: int) -> Allowance | None:
+    return Allowance(service, customer_kib) if customer_kib else None
+
+
+def serve(
+    service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **more: Any
+) -> None:
+    """Run a service until a signal. `more` are fields of `Serving`."""
+    from services.shared.web.limits import Limit
+    from services.shared.web.logs import AccessLog, configure_logs
+    from services.shared.web.processes import run_workers
+
+    configure_logs(service)
+    log = AccessLog(service) if access_log else None
+    limit = Limit(service, requests_per_minute) if requests_per_minute else None
+    serving = Serving(access_log=log, limit=limit, **more)
+    if workers > 1:
+        sys.exit(run_workers(workers, serving))
+    run_service(build, serving)

@@ -1,0 +1,219 @@
+"""`python -m services.tools`: audit a shop, give access keys, load test data, or run the demo."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+import uvloop
+
+from services.shared.command_line import (
+    INSECURE_HELP,
+    Command,
+    endpoints_option,
+)
+from services.shared.options import drop_output, print_done
+from services.shared.private_files import ADMIN
+from services.shared.store.owners import Service
+from services.shared.web.serve import CannotServe
+from services.tools.demo.flash_sale_command import flash_sale
+
+
+@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+def main() -> None:
+    """Tools for operators and for tests. No service needs them to run."""
+
+
+main.command_class = Command
+main.add_command(flash_sale)
+
+
+@main.command()
+@endpoints_option("audit")
+@click.option(
+    "--psp-url", envvar="SANDBOX_PSP_URL", help="Also check the books of the sandbox provider at this address."
+)
+@click.option("--provider", help="Also check the books of your payment provider: module:function that returns it.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
+@click.option("--list-checks", is_flag=True, help="List the checks, and run none.")
+def audit(endpoints: str, psp_url: str | None, provider: str | None, as_json: bool, list_checks: bool) -> None:
+    """Check all orders, payments and stock.
+
+    The auditor checks that all records in the store agree with each other. The shop may be in use meanwhile: the
+    auditor reads the store as it was at one revision.
+
+    Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
+    """
+    from services.orders.payments.loading import load_provider
+    from services.tools.audit.command import COULD_NOT, print_checks, run_audit
+
+    try:
+        if list_checks:
+            print_checks()
+            return
+        opened = load_provider(provider, psp_url or "") if provider or psp_url else None
+        sys.exit(uvloop.run(run_audit(endpoints, opened, as_json=as_json)))
+    except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
+        drop_output()
+        click.ClickException(str(error)).show()
+        sys.exit(COULD_NOT)
+
+
+@main.command("sandbox-psp")
+@click.option("--host", default="127.0.0.1", show_default=True)
+@click.option("--port", type=click.IntRange(0, 65535), default=8003, show_default=True)
+@click.option("--insecure", is_flag=True, help=INSECURE_HELP)
+@click.option("--data-dir", type=click.Path(path_type=Path), default="data/sandbox-psp", show_default=True)
+@click.option(
+    "--webhook-url", envvar="SANDBOX_PSP_WEBHOOK_URL", default="", help="Address for webhooks. Default: send none."
+)
+@click.option("--public-url", default="", help="Address for customers, if it differs from the one for requests.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Seed for random failures.")
+@click.option(
+    "--failure", "rates", multiple=True, metavar="KIND=RATE",
+    help="Rate of a kind of random failure, such as timeout_after=0.05. May be repeated.",
+)  # fmt: skip
+def sandbox_psp(**options: Any) -> None:
+    """Run a payment provider for tests. It moves no real money, and fails on demand.
+
+    Requests must send the key in SANDBOX_PSP_API_KEY. Webhooks are signed with SANDBOX_PSP_WEBHOOK_SECRETS. If these
+    are not set, the first process that needs them makes files for them in data/secrets.
+    """
+    from services.tools.sandbox_psp.process import run_command
+
+    run_command(**options)
+
+
+@main.command()
+@endpoints_option(ADMIN)
+@click.argument("programs", nargs=-1, metavar="[PROGRAM]…")
+@click.option(
+    "--secrets", "directory", type=click.Path(file_okay=False, path_type=Path), metavar="DIRECTORY",
+    help="Prove the keys by secrets, and not by certificates. Each is in a private file here, with the name of its "
+    "program. The file is made if it is missing. A URL names it: kvstore://host:port?secret_file=FILE",
+)  # fmt: skip
+@click.option("--drop-old", is_flag=True, help="Take away the rights that only older versions needed.")
+def access(endpoints: str, programs: tuple[str, ...], directory: Path | None, drop_old: bool) -> None:
+    """Give each program an access key for its own records.
+
+    \b
+      python -m services access                users, orders, worker, pages, audit, backup
+      python -m services access seed           only in a shop for tests
+
+    It needs the URL of an admin key. Run it again at the beginning of each upgrade: then the keys also get the rights
+    that the new version needs. At the end, run it with --drop-old.
+    """
+    from services.tools.access_keys import give_access
+    from services.tools.rights import RIGHTS
+
+    unknown = sorted(set(programs) - set(RIGHTS))
+    if unknown:
+        raise click.UsageError(f"there is no program {unknown[0]}; choose from {', '.join(RIGHTS)}")
+    for line in uvloop.run(give_access(endpoints, programs, directory, drops_old=drop_old)):
+        print_done(line)
+
+
+@main.command()
+@endpoints_option("seed")
+@click.option("--products", type=click.IntRange(0, 99_999), default=5000, show_default=True)
+@click.option("--users", type=click.IntRange(0, 1_000_000), default=2000, show_default=True)
+@click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same data.")
+@click.option("--json", "as_json", is_flag=True, help="Print only a summary, as one JSON object.")
+def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
+    """Load test data: a catalogue with pictures, and customers.
+
+    Existing products and accounts stay as they are. Only if one of these products has no picture, it gets one. So you
+    can run the command again, for example after an interrupted run.
+
+    All these customers have the password in SEED_PASSWORD. They share one, because hashing a password is slow on
+    purpose. If it is not set, the command makes one, keeps it in data/secrets, and prints it.
+    """
+    from services.shared.private_files import secret
+    from services.tools.seed.command import run_seed
+
+    uvloop.run(run_seed(endpoints, products, users, seed, secret("SEED_PASSWORD"), as_json))
+
+
+@main.command()
+@endpoints_option(ADMIN)
+@click.option("--users-url", default="http://127.0.0.1:8001", show_default=True)
+@click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True)
+@click.option(
+    "--psp-url", default="http://127.0.0.1:8003", show_default=True, help="Address of the sandbox payment provider."
+)
+@click.option("--data-dir", default="data", show_default=True, help="The --data-dir of `kvstore dev`.")
+@click.option(
+    "--redis", default="", metavar="HOST:PORT", help="The address of `kvstore redis`, to be printed at the end."
+)
+@click.option("--pages-url", default="", help="The address of the pages. With it, the demo also loads test products.")
+@click.option("--stay", is_flag=True, help="Keep running after the demo, until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print only the measured times, as one JSON object.")
+def demo(
+    endpoints: str,
+    users_url: str,
+    orders_url: str,
+    psp_url: str,
+    data_dir: str,
+    redis: str,
+    pages_url: str,
+    stay: bool,
+    as_json: bool,
+) -> None:
+    """Run the demo that `make run` shows.
+
+    The demo places an order, kills the store's leader and places another order. Then it pays an order, ships it,
+    refunds a part and takes a return. It needs all that `make run` starts.
+    """
+    from services.tools.demo.scenario import run_demo
+
+    running = run_demo(
+        endpoints, users_url, orders_url, psp_url, data_dir,
+        redis=redis, pages_url=pages_url, stay=stay, as_json=as_json,
+    )  # fmt: skip
+    sys.exit(asyncio.run(running))
+
+
+@main.command()
+@endpoints_option("users", Service.USERS)
+@click.option("--users-url", "users_urls", multiple=True, default=["http://127.0.0.1:8001"], show_default=True)
+@click.option(
+    "--orders-url", "orders_urls", multiple=True, default=["http://127.0.0.1:8002"], show_default=True,
+    help="May be repeated, if there are several processes: each request goes to a random one.",
+)  # fmt: skip
+@click.option(
+    "--shoppers", type=click.IntRange(1, 2000), default=50, show_default=True, help="Customers at the same time."
+)
+@click.option("--minutes", type=click.FloatRange(0.01, 24 * 60), default=1.0, show_default=True)
+@click.option(
+    "--rate", type=click.FloatRange(0, 10_000), default=0.0, show_default="as fast as they can",
+    help="New visits in a second.",
+)  # fmt: skip
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for what the customers and staff do.")
+@click.option(
+    "--accounts", type=click.IntRange(1, 10_000), default=50, show_default=True,
+    help="Accounts, which the customers share.",
+)  # fmt: skip
+@click.option(
+    "--hot-products", type=click.IntRange(1, 99), default=20, show_default=True, help="Products that all of them buy."
+)
+@click.option(
+    "--stock", type=click.IntRange(0, 1_000_000), default=30, show_default=True,
+    help="Pieces of each of these products at the start.",
+)  # fmt: skip
+@click.option("--json", "as_json", is_flag=True, help="Print only the report, as one JSON object.")
+def shoppers(endpoints: str, as_json: bool, **options: Any) -> None:
+    """Simulate customers and staff, as a test.
+
+    They use running services over HTTP. The command checks every answer. At the end it reads all acknowledged orders
+    again, and checks that none is lost. It creates accounts, products and orders, so never run it against a real shop.
+
+    The customers share a few accounts. For more than some minutes, start the services with --customer-kib-per-day 0.
+    Otherwise the accounts use up their allowance, and are refused.
+    """
+    from services.tools.shoppers.command import run_shoppers
+    from services.tools.shoppers.simulation import Options
+
+    sys.exit(uvloop.run(run_shoppers(endpoints, Options(**options), as_json)))

@@ -1,0 +1,170 @@
+"""`python -m services.users`: runs the user service, and the commands that do a part of its work."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+import uvloop
+
+from services.shared.command_line import (
+    Commands,
+    allowance,
+    allowance_option,
+    endpoints_option,
+    serve,
+    serving_options,
+)
+from services.shared.options import print_done
+from services.shared.store.connecting import connect_service
+from services.shared.store.owners import Service
+
+
+@click.group(cls=Commands, invoke_without_command=True)
+@endpoints_option("users", Service.USERS)
+@serving_options(8001)
+@allowance_option(512)
+@click.option(
+    "--mailer", help="module:function that returns your mailer. Default: write mails to files, for development."
+)
+@click.option("--mail-directory", default="data/mail", show_default=True, help="Directory for mails that are files.")
+@click.option(
+    "--history-hours", type=click.IntRange(0, 100_000), default=1, show_default=True,
+    help="How long the nodes keep history: their --history-age.",
+)  # fmt: skip
+@click.option(
+    "--log-hours", type=click.IntRange(0, 100_000), default=24, show_default=True,
+    help="How old an entry in a node's log can get.",
+)  # fmt: skip
+@click.option(
+    "--backup-days", type=click.IntRange(0, 10_000), default=30, show_default=True,
+    help="How long you keep backups of the store.",
+)  # fmt: skip
+@click.option(
+    "--order-days", type=click.IntRange(0, 10_000), default=90, show_default=True,
+    help="How long an unfinished order may keep its delivery address after the customer's account was erased.",
+)  # fmt: skip
+@click.option(
+    "--erased-list", default="data/erased-accounts", show_default=True, type=click.Path(path_type=Path),
+    help="File with the ids of erased accounts. After a restore, the service erases them again.",
+)  # fmt: skip
+def main(
+    mailer: str | None,
+    mail_directory: str,
+    history_hours: int,
+    log_hours: int,
+    backup_days: int,
+    order_days: int,
+    erased_list: Path,
+    customer_kib_per_day: int,
+    **options: Any,
+) -> None:
+    """Run the user service: accounts and sessions.
+
+    It needs only a store. To try it, start `kvstore dev`, and open http://127.0.0.1:8001/docs.
+
+    \b
+    Variables:
+      KVSTORE_URL           the store of this service
+      KVSTORE_CLUSTER_FILE  a file that keeps the id of that store
+      USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
+      USERS_KEY_SERVICE     module:function of a key management service, instead
+
+    When users erase their account, they get a date by which all copies of it are gone. The service works it out from
+    --history-hours, --log-hours, --backup-days and --order-days.
+    """
+    from services.users.app import create_app
+    from services.users.erasure import Retention
+    from services.users.mailers import FileMailer, load_mailer
+    from services.users.service import Settings
+
+    retention = Retention(
+        history_s=history_hours * 3600,
+        log_s=log_hours * 3600,
+        backups_s=backup_days * 24 * 3600,
+        orders_s=order_days * 24 * 3600,
+    )
+    settings = Settings(
+        mailer=load_mailer(mailer) if mailer else FileMailer(mail_directory),
+        retention=retention,
+        erased_list=erased_list,
+        allowance=allowance("users", customer_kib_per_day),
+    )
+    serve("users", partial(create_app, settings=settings), **options)
+
+
+@main.command("create-staff")
+@endpoints_option("users", Service.USERS)
+@click.option("--email", required=True)
+@click.option(
+    "--role", type=click.Choice(["staff", "admin"]), default="staff", show_default=True,
+    help="Staff manage products, stock and orders, and read accounts. Admins also change accounts.",
+)  # fmt: skip
+@click.option("--name", default="Staff", show_default=True)
+@click.option("--age", type=click.IntRange(0, 150), default=0, help="Every account has an age; here it has no use.")
+@click.option("--password-stdin", is_flag=True, help="Read the password from the first line of standard input.")
+@click.option("--replace", is_flag=True, help="If the account exists, give it this password and role.")
+def create_staff(
+    endpoints: str, email: str, role: str, name: str, age: int, password_stdin: bool, replace: bool
+) -> None:
+    """Create an account for staff or for an admin. The command writes to the store; no service has to run.
+
+    The password comes from standard input (with --password-stdin), or from STAFF_PASSWORD. Otherwise the command asks
+    for it.
+    """
+    if password_stdin:
+        password = sys.stdin.readline().rstrip("\r\n")
+    else:
+        password = os.environ.get("STAFF_PASSWORD") or click.prompt(
+            "Password", hide_input=True, confirmation_prompt=True
+        )
+
+    async def create() -> int:
+        from services.shared.web.tokens import Role
+        from services.users.passwords import check_length
+        from services.users.service import create_staff as create_account
+
+        check_length(password)
+        async with connect_service(endpoints, is_command=True) as store:
+            return (await create_account(store, email, password, name, age, Role(role), replace=replace)).id
+
+    print_done(f"{role} account {uvloop.run(create())} for {email}")
+
+
+@main.command("rotate-keys")
+@endpoints_option("users", Service.USERS)
+@click.option(
+    "--drop-old",
+    is_flag=True,
+    help="Refuse tokens of the old keys at once. Use this if somebody may have stolen a key.",
+)
+def rotate_keys(endpoints: str, drop_old: bool) -> None:
+    """Sign access tokens with a new key.
+
+    Tokens of older keys stay valid until they expire, after about ten minutes. Then the older keys are deleted.
+    """
+
+    async def rotated() -> str:
+        from services.users.service import rotate_keys as rotate
+
+        async with connect_service(endpoints, is_command=True) as store:
+            return await rotate(store, drop_old=drop_old)
+
+    print_done(f"All processes now sign tokens with key {uvloop.run(rotated())}.")
+
+
+@main.command("rotate-master-key")
+@endpoints_option("users", Service.USERS)
+def rotate_master_key(endpoints: str) -> None:
+    """Protect the personal data of this service with a new master key.
+
+    No record has to be encrypted again, and running processes go on. If you keep the key in the variable
+    USERS_MASTER_KEY or in a key management service, first make a new key there.
+    """
+    from services.shared.customer_keys import rotate_master_key as rotate
+
+    print_done(uvloop.run(rotate(endpoints, Service.USERS)))
