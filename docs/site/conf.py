@@ -35,7 +35,8 @@ NAVIGATION = {
         "docs/payments": "Payment providers",
         "docs/site/providers": "Their interface",
         "docs/traces": "Traces",
-        "docs/accounts": "Accounts",
+        "docs/users": "The user service",
+        "docs/orders": "The order service",
     },
     "Work on it": {
         "CONTRIBUTING": "Contributing",

@@ -8,7 +8,7 @@ user service). On that date the same job runs again, and deletes the remaining a
 order: they can only cancel it.
 
 An order keeps the user's id, which names nobody any more. It also keeps the reasons that people typed. Staff are told
-not to write names into them (docs/services.md).
+not to write names into them (docs/orders.md).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from services.shared.work.jobs import JobRun
 _BATCH: Final = 100
 _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
-# A code for which staff have to look at an order. docs/services.md says what they can do.
+# A code for which staff have to look at an order. docs/orders.md says what they can do.
 ADDRESS_ERASED: Final = "address_erased"
 
 

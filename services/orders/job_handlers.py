@@ -53,7 +53,7 @@ from services.shared.work import jobs
 from services.shared.work.jobs import UNREADABLE, Again, Job, JobRun, Park
 from services.shared.work.worker import STORE_REFUSED, Handler
 
-# Reason codes of jobs that are tried again or parked. docs/services.md lists them.
+# Reason codes of jobs that are tried again or parked. docs/orders.md lists them.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
 PROVIDER_BUSY: Final = "provider_busy"
 PROVIDER_PENDING: Final = "provider_pending"

@@ -1,4 +1,4 @@
-"""What the commands of all services have in common: options, errors, and the start of a service.
+"""The common parts of the shop's commands: options, errors, and the start of a service.
 
 Exit codes: 0 success; 1 failure, and standard error says why; 2 wrong usage. `audit` has exit codes of its own.
 """

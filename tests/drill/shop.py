@@ -307,7 +307,7 @@ class Shop:
     async def restore(self, backup: Path, erased: int) -> str:
         """Restore a backup into another cluster, of one node, with a user service. Returns the URL of that.
 
-        The service gets the list of erased accounts from a machine of the shop, as docs/accounts.md says. Waits until
+        The service gets the list of erased accounts from a machine of the shop, as docs/users.md says. Waits until
         the service has erased the user `erased` again, whom the backup still has.
         """
         listed = self.shops[0].path / "erased"

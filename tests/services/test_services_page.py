@@ -1,4 +1,4 @@
-"""docs/services.md agrees with the code, and every curl line in it works."""
+"""The pages of the services in docs/ agree with the code, and every curl line in them works."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ from tests.services.helpers.order_picture import draw
 from tests.services.helpers.page_lines import Shell, functions_of, lines_of
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
-from tests.services.helpers.services_page import PAGE, PICTURE, documents, written
+from tests.services.helpers.services_page import DOCS, PAGES, PICTURE, documents, written
 
-TEXT = PAGE.read_text(encoding="utf-8")
+TEXT = "\n".join((DOCS / name).read_text(encoding="utf-8") for name in PAGES)
 REWRITE = "run `python -m tests.services.helpers.services_page`"
 
 
-def test_the_generated_parts_of_the_page_are_up_to_date() -> None:
-    assert written(TEXT) == TEXT, REWRITE
+@pytest.mark.parametrize("name", PAGES)
+def test_the_generated_parts_of_a_page_are_up_to_date(name: str) -> None:
+    assert written(name) == (DOCS / name).read_text(encoding="utf-8"), REWRITE
 
 
 def test_the_picture_is_up_to_date() -> None:
@@ -89,7 +90,7 @@ async def test_every_curl_line_gets_the_answer_that_the_page_shows(
 async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> None:
     """Only up to the first stream, because by then the stand-in has shown everything that it can do."""
     shell = await _shell(store, paid, tmp_path, None)
-    for line in lines_of(TEXT):
+    for line in lines_of((DOCS / "orders.md").read_text(encoding="utf-8")):
         await shell.run(line)
         if line.event:
             break

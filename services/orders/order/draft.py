@@ -69,7 +69,7 @@ PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
 EXPIRY_JOB: Final = "expire"
 
-# There are fewer than half as many codes (docs/services.md lists them), so none is ever dropped. The limit is for a
+# There are fewer than half as many codes (docs/orders.md lists them), so none is ever dropped. The limit is for a
 # mistake: if a code were made from data, the record would grow with each failure.
 ATTENTION_CODES_MAX: Final = 60
 

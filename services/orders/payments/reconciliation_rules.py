@@ -22,7 +22,7 @@ from services.orders.order.records import Payment, Refund
 from services.orders.payments import payment_rules
 from services.orders.payments.provider import Charge
 
-# Codes for which staff have to look at an order. docs/services.md says what they can do.
+# Codes for which staff have to look at an order. docs/orders.md says what they can do.
 REFUNDED_AT_PROVIDER: Final = "refunded_at_provider"
 CHARGED_BACK: Final = "charged_back"
 GIVEN_TWICE: Final = "given_twice"

@@ -1,7 +1,7 @@
-"""Writes the generated parts of docs/services.md and its picture: `python -m tests.services.helpers.services_page`.
+"""Writes the tables and the picture of the services' docs: `python -m tests.services.helpers.services_page`.
 
 Each part is between two marks, such as `<!-- states: begin -->` and `<!-- states: end -->`. Tests check that
-the page is up to date.
+the pages are up to date.
 """
 
 from __future__ import annotations
@@ -30,10 +30,8 @@ from tests.cluster.harness import ROOT
 from tests.marks import filled
 from tests.services.helpers.order_picture import draw
 
-PAGE: Final = ROOT / "docs" / "services.md"
-PICTURE: Final = ROOT / "docs" / "order-states.svg"
-# The commands that a deployment starts.
-COMMANDS: Final = ("users", "orders", "worker")
+DOCS: Final = ROOT / "docs"
+PICTURE: Final = DOCS / "order-states.svg"
 _METHODS: Final = ("get", "post", "put", "patch", "delete")
 
 
@@ -47,10 +45,6 @@ def states() -> str:
             lines.append(f"| {source} | {event} | `{one.target}` | {one.guard} | {one.effects} |")
         parts.append(f"**{machine.noun.capitalize()}**\n\n" + "\n".join(lines))
     return "\n\n".join(parts)
-
-
-def endpoints() -> str:
-    return "\n\n".join(_endpoints_of(document) for document in documents())
 
 
 def documents() -> list[dict[str, Any]]:
@@ -74,7 +68,7 @@ def _path_of(route: Any) -> str:
 
 
 def _endpoints_of(document: dict[str, Any]) -> str:
-    lines = [f"**{document['info']['title']}**", "", "| | | for | |", "|---|---|---|---|"]
+    lines = ["| | | for | |", "|---|---|---|---|"]
     for tag in document["tags"]:
         for path, operations in document["paths"].items():
             for method in _METHODS:
@@ -114,23 +108,24 @@ def reasons() -> str:
     return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in PARK_REASONS.items())])
 
 
-def options() -> str:
+def options(*commands_of_page: str) -> str:
     """Return a table with each option once, and the commands that have it."""
     found: dict[str, tuple[click.Option, list[str]]] = {}
-    for name in COMMANDS:
+    for name in commands_of_page:
         for option in commands.get_command(click.Context(commands), name).params:
             assert isinstance(option, click.Option)
             if not option.hidden:
                 found.setdefault(_spelt(option), (option, []))[1].append(name)
     lines = ["| option | of | default | |", "|---|---|---|---|"]
     for spelt, (option, names) in found.items():
-        of = "all" if len(names) == len(COMMANDS) else ", ".join(names)
+        of = "all" if len(names) == len(commands_of_page) else ", ".join(names)
         help_text = option.help or ""
         if option.envvar:
             variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar
             help_text = f"{help_text} Or {', '.join(f'`{name}`' for name in variables)}.".strip()
         lines.append(f"| {spelt} | {of} | {_default(option, names)} | {help_text} |")
-    return "\n".join(lines)
+    table = "\n".join(lines)
+    return table if len(commands_of_page) > 1 else re.sub(r"(?m)^(\|[^|]*)\|[^|]*", r"\1", table)  # without "of"
 
 
 def checks() -> str:
@@ -159,23 +154,27 @@ def _default(option: click.Option, names: list[str]) -> str:
     return ", ".join(dict.fromkeys(defaults))
 
 
-PARTS: Final[dict[str, Callable[[], str]]] = {
-    "states": states,
-    "endpoints": endpoints,
-    "problems": problems,
-    "reasons": reasons,
-    "options": options,
-    "checks": checks,
+# The pages, with their generated parts. A test runs the curl lines of all of them, in this order.
+PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
+    "services.md": {"problems": problems, "checks": checks},
+    "users.md": {"endpoints": lambda: _endpoints_of(documents()[0]), "options": lambda: options("users")},
+    "orders.md": {
+        "endpoints": lambda: _endpoints_of(documents()[1]),
+        "states": states,
+        "reasons": reasons,
+        "options": lambda: options("orders", "worker"),
+    },
+    "pages.md": {"options": lambda: options("pages")},
 }
 
 
-def written(page: str) -> str:
-    """Return the page with new generated parts. Raises `ValueError` if it has no marks for one."""
-    return filled(page, PARTS)
+def written(name: str) -> str:
+    """Return a page with new generated parts. Raises `ValueError` if it has no marks for one."""
+    return filled((DOCS / name).read_text(encoding="utf-8"), PAGES[name])
 
 
 def main() -> int:
-    for path, text in ((PAGE, written(PAGE.read_text(encoding="utf-8"))), (PICTURE, draw())):
+    for path, text in (*((DOCS / name, written(name)) for name in PAGES), (PICTURE, draw())):
         path.write_text(text, encoding="utf-8")
         print(f"{path.name} is written")
     return 0
