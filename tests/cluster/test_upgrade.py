@@ -27,14 +27,15 @@ WRITERS = 4
 class MixedCluster(ClusterProcesses):
     """A cluster that begins with the previous version on all nodes."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, checkout: str = CHECKOUT) -> None:
         super().__init__(path)
+        self._checkout = checkout
         self.new: set[str] = set()
 
     def start(self, name: str) -> None:
         is_old = name not in self.new
-        root = Path(CHECKOUT) if is_old and CHECKOUT else ROOT
-        main = PREVIOUS if is_old and not CHECKOUT else COMMAND
+        root = Path(self._checkout) if is_old and self._checkout else ROOT
+        main = PREVIOUS if is_old and not self._checkout else COMMAND
         self.nodes[name].run(main, self.serve_arguments(name), {}, root)
 
     async def restart_as(self, name: str, *, new: bool) -> None:
@@ -179,7 +180,7 @@ async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path)
         writer.record(Record(b"k", b"v", 7, 7, 1))
         writer.leases(())
         writer.end()
-    cluster = MixedCluster(tmp_path)
+    cluster = MixedCluster(tmp_path, checkout="")  # each node runs the program that has restored its directory
     cluster.new.add("n1")
     for name, node in cluster.nodes.items():
         code, _, err = await run_command(
