@@ -1,0 +1,62 @@
+"""The types of events, and their subjects. docs/events.md says what the data of each type is.
+
+The envelope is in `services/shared/events/envelope.py`. A subscriber must ignore types and fields that it does not
+know.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT
+
+ACCOUNT_CREATED: Final = "account.created"
+ACCOUNT_UPDATED: Final = "account.updated"
+ACCOUNT_ERASED: Final = "account.erased"
+ROLE_CHANGED: Final = "account.role_changed"
+ACCOUNT_BLOCKED: Final = "account.blocked"
+ACCOUNT_UNBLOCKED: Final = "account.unblocked"
+ADDRESS_ADDED: Final = "address.added"
+ADDRESS_CHANGED: Final = "address.changed"
+ADDRESS_DELETED: Final = "address.deleted"
+SESSION_ENDED: Final = "session.ended"
+
+USER_TYPES: Final = (
+    ACCOUNT_CREATED, ACCOUNT_UPDATED, ACCOUNT_ERASED, ROLE_CHANGED, ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED, ADDRESS_ADDED,
+    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED,
+)  # fmt: skip
+
+ORDER_PLACED: Final = "order.placed"
+NOTE_ADDED: Final = "order.note_added"
+STOCK_CHANGED: Final = "stock.changed"
+PRODUCT_CREATED: Final = "product.created"
+PRODUCT_UPDATED: Final = "product.updated"
+
+_MACHINES: Final = (ORDER, PAYMENT, REFUND, SHIPMENT, RETURN)
+_REMARKS: Final = ("address_changed", "lines_cancelled", "lines_lost", "needs_attention", "attended")
+
+ORDER_TYPES: Final = (
+    ORDER_PLACED,
+    *dict.fromkeys(f"{machine.noun}.{one.target}" for machine in _MACHINES for one in machine.transitions),
+    *(f"{machine.noun}.updated" for machine in _MACHINES),
+    *(f"order.{remark}" for remark in _REMARKS),
+    NOTE_ADDED,
+    STOCK_CHANGED,
+    PRODUCT_CREATED,
+    PRODUCT_UPDATED,
+)
+
+
+def account(user_id: int) -> str:
+    """Return the subject of the events of an account, of its addresses and of its sessions."""
+    return f"users/{user_id}"
+
+
+def order(order_id: int) -> str:
+    """Return the subject of the events of an order, and of its payments, refunds, shipments and returns."""
+    return f"orders/{order_id}"
+
+
+def product(sku: str) -> str:
+    """Return the subject of the events of a product and of its stock."""
+    return f"products/{sku}"

@@ -1,0 +1,275 @@
+"""Delivers a service's events as webhooks. Each process of the service runs one `Delivery`.
+
+A subscriber is a cursor into the log (`records.py`). If it has something to get, a process writes the durable job
+`deliver` for it. That job is one round (`rounds.py`), and its last transaction moves the cursor. So each event arrives
+at least once, and one process at a time sends to a subscriber.
+
+The jobs have a queue of their own, with more places than there are subscribers. So payments and mails never wait for a
+receiver, and no receiver waits for another. Without a subscriber, nothing reads the log but the hourly sweep.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
+
+import aiohttp
+import structlog
+from msgspec import Struct
+from prometheus_client import CollectorRegistry, Counter, Gauge
+
+import kvstore
+from services.shared.events.log import EventLog, moment_ms
+from services.shared.events.records import (
+    DELIVER_JOB,
+    FORGET_JOB,
+    QUEUE,
+    Progress,
+    SubscriberKeys,
+    below,
+    decode_progress,
+    decode_subscription,
+    progresses_of,
+    subscriptions_of,
+)
+from services.shared.events.rounds import Outcome, SubscriptionRound, rewound, round_in_order
+from services.shared.events.sending import EVERYWHERE, Networks, send, webhook_session
+from services.shared.store.ids import now_ms
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode, read_keys, revision_of
+from services.shared.work import jobs
+from services.shared.work.jobs import JobRun
+from services.shared.work.worker import PAUSE_S, POLL_EVERY_S, Worker
+
+_GATHER_S: Final = 0.02  # between two polls, so that a busy shop has large rounds and not many
+MEASURE_EVERY_S: Final = 15.0  # as often as Prometheus asks
+_SWEEP_EVERY_S: Final = 3600.0
+_FIRST_SWEEP_S: Final = 300.0  # not while the process starts, but also if it never lives for an hour
+_DELETES_MAX: Final = 1000  # in one transaction: other requests wait for it
+_OUTCOMES: Final = ("delivered", "failed", "given_up")
+
+log = structlog.get_logger("services.events")
+
+
+class Subscriber(Struct, frozen=True, kw_only=True):
+    """A subscriber from the configuration: another service of the shop. It begins with the oldest event, gets them in
+    the order of the log, and loses none, however long it is away. `name` is a word. `url` may be an internal address.
+    `secrets` returns the secrets that sign now. If `types` is empty, it gets all events."""
+
+    name: str
+    url: str
+    secrets: Callable[[], Sequence[str]]
+    types: tuple[str, ...] = ()
+
+
+class Delivery:
+    """Sends webhooks while `run` runs. Subscriptions may have public addresses, and those in the networks `allowed`."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        events: EventLog,
+        subscribers: Sequence[Subscriber] = (),
+        allowed: Networks = (),
+        clock_ms: Callable[[], int] = now_ms,
+    ) -> None:
+        self.events = events
+        self.allowed = allowed
+        self.clock_ms = clock_ms
+        self._store = store
+        self._service = events.service
+        self._configured = {one.name: one for one in subscribers}
+        self._names: list[str] = []  # of all that get webhooks, as the last poll has found them
+        self._is_needed = asyncio.Event()
+
+    # --- the position of a subscriber ---------------------------------------------------------------------------------
+
+    async def acknowledged(self, name: str) -> int:
+        """Return a revision up to which a configured subscriber has acknowledged all of its events."""
+        progress, _ = await self._progress(name)
+        batch = await self.events.read(self._store, progress.cursor, 1, self._configured[name].types)
+        if batch.events:
+            return batch.events[0].revision - 1
+        return batch.last.revision - 1 if batch.has_more and batch.last else batch.revision
+
+    async def wait_acknowledged(self, name: str, revision: int, timeout_s: float) -> bool:
+        """Wait until a configured subscriber has acknowledged its events up to `revision`. Return False if it has not
+        after `timeout_s`, or if the store cannot tell."""
+        key = SubscriberKeys(self._service, name).progress
+        with contextlib.suppress(TimeoutError, kvstore.KvError):
+            async with asyncio.timeout(timeout_s), self._store.watch(key, from_revision=revision) as changes:
+                while await self.acknowledged(name) < revision:
+                    await anext(changes)
+                return True
+        return False
+
+    async def rewind(self, name: str, revision: int = 0) -> None:
+        """Send a configured subscriber again all events after `revision` that the log still has."""
+        key = SubscriberKeys(self._service, name).progress
+
+        async def body(txn: kvstore.Transaction) -> None:
+            txn.put(key, encode(rewound(_progress_in(await txn.get(key)), revision)))
+
+        await self._store.run_transaction(body)
+
+    async def lag_s(self, name: str) -> float:
+        """Return the age in seconds of the oldest event that a subscriber still has to get, or 0."""
+        progress, _ = await self._progress(name)
+        held = await self._store.range(prefix=SubscriberKeys(self._service, name).held_since, limit=1)
+        new = await self.events.read(self._store, progress.cursor, 1)
+        times = [*(int(record.value) for record in held.records), *map(moment_ms, new.events)]
+        return max(0.0, (self.clock_ms() - min(times)) / 1000) if times else 0.0
+
+    async def _progress(self, name: str) -> tuple[Progress, int]:
+        record = await self._store.get(SubscriberKeys(self._service, name).progress)
+        return _progress_in(record), revision_of(record)
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    async def run(self, registry: CollectorRegistry) -> None:
+        """Deliver and sweep until cancelled. If the store is away, wait for it. `registry` gets the metrics."""
+        sent = Counter(
+            "webhooks",
+            "Attempts by outcome: delivered or failed. An event that fails for the last time is also given_up.",
+            ("subscriber", "outcome"),
+            registry=registry,
+        )
+        lag = Gauge(
+            "webhook_lag_seconds",
+            "The age of the oldest event that a subscriber still has to get; 0 if there is none.",
+            ("subscriber",),
+            registry=registry,
+            multiprocess_mode="livemax",
+        )
+        async with asyncio.TaskGroup() as group:
+            group.create_task(_repeat(self._start_rounds, _GATHER_S))
+            group.create_task(_repeat(self.sweep, _SWEEP_EVERY_S, _FIRST_SWEEP_S))
+            await self._is_needed.wait()
+            group.create_task(_repeat(partial(self._measure, lag, sent, set()), MEASURE_EVERY_S))
+            async with webhook_session(self.allowed) as guarded, webhook_session(EVERYWHERE) as trusting:
+                handlers = {DELIVER_JOB: partial(self._deliver, guarded, trusting, sent), FORGET_JOB: self._forget}
+                await _repeat(Worker(self._store, self._service, handlers, queue=QUEUE).run, PAUSE_S)
+
+    async def _start_rounds(self) -> None:
+        """Write a job for each subscriber that has something to get. Then wait until that may have changed."""
+        subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
+        queue = jobs.jobs_of(self._service, QUEUE)
+        found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
+        subscribed = (decode_subscription(record.value) for record in found.ranges[0].records)
+        self._names = [*self._configured, *(str(one.id) for one in subscribed if one.url)]
+        known = {record.key: record for one in found.ranges[1:3] for record in one.records}
+        if self._names or found.ranges[2].records:
+            self._is_needed.set()
+        last, now = self.events.last_of(found.ranges[3]), self.clock_ms()
+        # No event tells of a job that was dropped. So poll, if there are subscribers.
+        wait_s, follows_log = POLL_EVERY_S if self._names else None, False
+        for name in self._names:
+            key = SubscriberKeys(self._service, name).progress
+            progress = _progress_in(known.get(key))
+            job = jobs.put(self._service, DELIVER_JOB, name, queue=QUEUE, once=True, traceparent="")
+            if job.key in known:
+                continue
+            has_new = last is not None and last.sequence > progress.cursor
+            due_ms = max(progress.paused_until_ms, now if has_new else progress.retry_ms)
+            if (has_new or progress.retry_ms) and due_ms <= now:
+                unchanged = kvstore.unchanged(key, revision_of(known.get(key)))
+                await self._store.txn([kvstore.absent(job.key), unchanged], [job])
+                continue
+            follows_log |= not has_new
+            if due_ms > now:
+                wait_s = min(wait_s or POLL_EVERY_S, (due_ms - now) / 1000)
+        end = self.events.end if follows_log else self.events.prefix
+        with contextlib.suppress(TimeoutError):
+            async with (
+                asyncio.timeout(wait_s),
+                self._store.watch(progresses, end, from_revision=found.revision + 1) as changes,
+            ):
+                await anext(changes)
+
+    async def _deliver(
+        self, guarded: aiohttp.ClientSession, trusting: aiohttp.ClientSession, sent: Counter, run: JobRun
+    ) -> None:
+        name = run.job.subject
+        keys = SubscriberKeys(self._service, name)
+        subscribed, stored = await read_keys(self._store, (keys.subscription, keys.progress))
+        progress = _progress_in(stored)
+        outcome: Outcome
+        if subscribed is not None and (subscription := decode_subscription(subscribed.value)).url:
+            sealed = [subscription.secret]
+            if self.clock_ms() < subscription.old_until_ms:
+                sealed.append(subscription.old_secret)
+            secrets = [await personal_data(self._store, self._service).open_text(one) for one in sealed]
+            post = partial(send, guarded, subscription.url, secrets)
+            one_round = SubscriptionRound(self._store, keys, progress, post, self.clock_ms)
+            outcome = await one_round.run(self.events, subscription.types)
+        elif (configured := self._configured.get(name)) is not None:
+            post = partial(send, trusting, configured.url, configured.secrets())
+            outcome = await round_in_order(self._store, self.events, progress, configured.types, post, self.clock_ms)
+        else:  # it was deleted a moment ago
+            await run.finish()
+            return
+        unchanged = kvstore.unchanged(keys.progress, revision_of(stored))
+        if not await run.finish([unchanged], [kvstore.Put(keys.progress, encode(outcome.progress)), *outcome.writes]):
+            await run.finish()  # an admin has asked for a replay, or has deleted the subscription
+            return
+        for kind, count in outcome.counts.items():
+            sent.labels(name, kind).inc(count)
+        if outcome.counts["failed"]:
+            log.warning("webhooks failed", subscriber=name, code=outcome.progress.failure, **outcome.counts)
+
+    async def _measure(self, lag: Gauge, sent: Counter, measured: set[str]) -> None:
+        for name in measured.difference(self._names):
+            lag.labels(name).set(0)  # the files of several processes cannot forget a label
+        measured.update(self._names)
+        for name in self._names:
+            lag.labels(name).set(await self.lag_s(name))
+            for outcome in _OUTCOMES:  # an alert would not see the change from no value to 1
+                sent.labels(name, outcome)
+
+    # --- deleting -----------------------------------------------------------------------------------------------------
+
+    async def sweep(self) -> None:
+        """Delete old events, also from the lists of those given up. What a configured subscriber still needs stays,
+        also if this process was started without it."""
+        prefix = progresses_of(self._service)
+        cursors = dict.fromkeys(self._configured, "")
+        async for record in self._store.scan(prefix=prefix):
+            cursors[record.key[len(prefix) :].decode()] = decode_progress(record.value).cursor
+        needed_after = min((cursor for name, cursor in cursors.items() if not name.isdigit()), default=None)
+        swept = await self.events.sweep(self._store, self.clock_ms(), needed_after)
+        for name in cursors:
+            given_up = SubscriberKeys(self._service, name).given_up
+            await self._delete(given_up, kvstore.key_after(given_up + swept.encode()))
+
+    async def _forget(self, run: JobRun) -> None:
+        """Delete what is left of a subscription that was deleted."""
+        keys = SubscriberKeys(self._service, run.job.subject)
+        for prefix in (keys.held, keys.held_since, keys.retries, keys.given_up):
+            await self._delete(prefix, kvstore.prefix_end(prefix))
+        await run.finish()
+
+    async def _delete(self, start: bytes, end: bytes) -> None:
+        while records := (await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
+            await self._store.txn(success=[kvstore.Delete(start, kvstore.key_after(records[-1].key))])
+
+
+def _progress_in(record: kvstore.Record | None) -> Progress:
+    return decode_progress(record.value) if record is not None else Progress()
+
+
+async def _repeat(work: Callable[[], Awaitable[None]], pause_s: float, first_pause_s: float = 0.0) -> None:
+    """Call `work` again and again, also after an error: no request would notice that it has stopped."""
+    await asyncio.sleep(first_pause_s)
+    while True:
+        try:
+            await work()
+        except kvstore.KvError as error:
+            log.warning("webhooks wait for the store", code=error.code)
+            await asyncio.sleep(PAUSE_S)
+        except Exception as error:
+            log.error("the delivery of webhooks has failed, and begins again", exc_info=error)
+            await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(pause_s)

@@ -1,0 +1,54 @@
+"""An event as other services see it: CloudEvents 1.0 in JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from services.shared.store.ids import Timestamp
+
+CONTENT_TYPE: Final = "application/cloudevents+json"
+
+EventId = Annotated[
+    str,
+    Meta(
+        pattern=r"\A[0-9]{19}-[0-9]{4}-[0-9]{3}-[0-9a-f]{1,12}\Z",
+        max_length=41,
+        examples=["0000000000000000042-0000-000-19c14a2b3c4"],
+    ),
+]
+
+
+class Event(Struct, frozen=True):
+    """Something that happened, as a CloudEvent. `source` is the service, and `subject` the thing: `orders/12`. `data`
+    has ids and numbers, and no personal data. No two events of a source have the same `id`. If you compare `sequence`
+    as text, you get the order in which the events of a source happened."""
+
+    specversion: str
+    id: str
+    source: str
+    type: str
+    subject: str
+    time: Timestamp
+    sequence: str
+    data: dict[str, Any]
+
+    @property
+    def revision(self) -> int:
+        """The revision of the transaction that wrote the event."""
+        return int(self.sequence.partition("-")[0])
+
+    def is_one_of(self, types: Collection[str]) -> bool:
+        """Return whether a filter takes the event. `order.*` takes all of a kind, and an empty filter takes all."""
+        return not types or self.type in types or f"{self.type.partition('.')[0]}.*" in types
+
+
+decode_event: Final = msgspec.json.Decoder(Event).decode
+
+
+def sequence_of(event_id: str) -> str:
+    """Return the `sequence` of the event with this id."""
+    return event_id.rpartition("-")[0]

@@ -1,0 +1,153 @@
+"""The log of a service's events (an outbox). The transaction that makes a change also appends its events.
+
+    success = [kvstore.Put(...), LOG.append(("account.blocked", "users/17", {"user_id": 17}))]
+
+| key, below the service's prefix | holds |
+|---|---|
+| `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append` |
+| `event-swept` | the id of the newest event that was deleted |
+
+The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the writer
+pays the same for any number of readers.
+
+An event's `sequence` is its key and its place in the record. Its id also has its time: if one backup is restored twice,
+both stores use the same revisions, but not in the same millisecond.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+import kvstore
+from services.shared.events.envelope import Event, sequence_of
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.store.records import encode
+
+# Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
+KEPT_S: Final = 35 * 24 * 3600
+_SCANNED_MAX: Final = 500  # records for one read: a few milliseconds of the processor
+_EVENTS_SCANNED_MAX: Final = 2000  # the same, if the records are those of large orders
+
+Happened = tuple[str, str, dict[str, Any]]  # type, subject, data
+
+_decode: Final = msgspec.json.Decoder(tuple[int, list[Happened]]).decode
+
+
+class Batch(NamedTuple):
+    """Some events, the oldest first. `last` is the newest event that was looked at, also if the filter did not take it.
+    Without `has_more`, the log had nothing after it at `revision`."""
+
+    events: list[Event]
+    last: Event | None
+    has_more: bool
+    revision: int
+
+
+class EventLog:
+    """The log of one service. `implied` returns the events that follow from a stored one. Readers get them after it,
+    and the writer does not pay for them. Its results must never change, because they decide the ids."""
+
+    def __init__(self, service: Service, implied: Callable[[Happened], Iterable[Happened]] = lambda _: ()) -> None:
+        self.service = service
+        self.prefix = service.prefix + b"events/"
+        self.end = kvstore.prefix_end(self.prefix)
+        self.newest = kvstore.Range(self.prefix, self.end, limit=1, reverse=True)
+        self._swept = service.prefix + b"event-swept"
+        self._implied = implied
+
+    def append(self, *events: Happened) -> kvstore.Append:
+        """Return the write of at most 1,000 events, for the transaction of their cause."""
+        return kvstore.Append(self.prefix, encode((now_ms(), events)))
+
+    def emit(self, txn: kvstore.Transaction, type_: str, subject: str, data: dict[str, Any]) -> None:
+        """Write an event within `txn`."""
+        txn.append(self.prefix, self.append((type_, subject, data)).value)
+
+    def events_of(self, record: kvstore.Record) -> list[Event]:
+        """Return the events in a record of the log."""
+        at_ms, stored = _decode(record.value)
+        place, source, time = record.key[len(self.prefix) :].decode(), f"/{self.service}", timestamp(at_ms)
+        happened = (one for first in stored for one in (first, *self._implied(first)))
+        return [
+            Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data)
+            for n, (type_, subject, data) in enumerate(happened)
+        ]
+
+    def last_of(self, newest: kvstore.RangeResult) -> Event | None:
+        """Return the last event in the result of the read `newest`, or None if the log is empty."""
+        return self.events_of(newest.records[0])[-1] if newest.records else None
+
+    async def read(self, store: kvstore.Client, after: str, limit: int, types: Collection[str] = ()) -> Batch:
+        """Return at most `limit` events whose sequence is greater than `after`. The work is bounded, so with a filter
+        there may be none, though more follow."""
+        return self._batch(await self._range(store, after, limit, types), after, limit, types)
+
+    async def resume(self, store: kvstore.Client, event_id: str, limit: int, types: Collection[str] = ()) -> Batch:
+        """Return the events after a client's last one, as `read` does. If `event_id` is empty, begin with the oldest.
+        Raises `Problem`: `cursor_expired` if the client has missed events, and `cursor_unknown` if it has seen events
+        that the log does not have."""
+        after = sequence_of(event_id)
+        found = await self._range(store, after, limit, types)
+        first = self.events_of(found.records[0]) if found.records else []
+        if event_id and all(event.id != event_id for event in first):
+            record = await store.get(self._swept)
+            swept = record.value.decode() if record is not None else ""
+            again = "Read the present state of what you follow, and begin again without a cursor"
+            if after < sequence_of(swept):
+                raise Problem("cursor_expired", f"Events are kept for {KEPT_S // 86400} days. {again}")
+            if event_id != swept:
+                why = "The service was restored from a backup that is older than this event, or never had the event"
+                raise Problem("cursor_unknown", f"{why}. {again}")
+        return self._batch(found, after, limit, types)
+
+    async def _range(
+        self, store: kvstore.Client, after: str, limit: int, types: Collection[str]
+    ) -> kvstore.RangeResult:
+        start = self.prefix + after.rpartition("-")[0].encode()
+        return await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
+
+    def _batch(self, found: kvstore.RangeResult, after: str, limit: int, types: Collection[str]) -> Batch:
+        events: list[Event] = []
+        last = None
+        following = (event for record in found.records for event in self.events_of(record) if event.sequence > after)
+        for scanned, event in enumerate(following):
+            if len(events) == limit or scanned == _EVENTS_SCANNED_MAX:
+                return Batch(events, last, True, found.revision)
+            last = event
+            if event.is_one_of(types):
+                events.append(event)
+        return Batch(events, last, found.more, found.revision)
+
+    async def sweep(self, store: kvstore.Client, now: int, needed_after: str | None) -> str:
+        """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. If `needed_after` is a
+        sequence, all events after it stay. Return the sequence of the newest event that was ever deleted."""
+        while True:
+            record = await store.get(self._swept)
+            swept = record.value.decode() if record is not None else ""
+            end = b""
+            for one in (await store.range(self.prefix, self.end, limit=_SCANNED_MAX)).records:
+                last = self.events_of(one)[-1]
+                if moment_ms(last) > now - KEPT_S * 1000 or (needed_after is not None and last.sequence > needed_after):
+                    break
+                swept, end = last.id, kvstore.key_after(one.key)
+            if not end:
+                return sequence_of(swept)
+            await store.txn(
+                [kvstore.unchanged(self._swept, record.mod_revision if record is not None else 0)],
+                [kvstore.Delete(self.prefix, end), kvstore.Put(self._swept, swept.encode())],
+            )
+
+
+def moment_ms(event: Event) -> int:
+    """Return the time of an event of our own log, in milliseconds since 1970."""
+    return int(event.id.rpartition("-")[2], 16)
+
+
+def end_of_revision(revision: int) -> str:
+    """Return a sequence after all events of this revision, and before those of the next."""
+    return f"{revision:019d}-9999-999"

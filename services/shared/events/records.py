@@ -1,0 +1,133 @@
+"""The records of subscribers, and their keys below the service's prefix.
+
+A *subscriber* has a name: the id of a subscription, or a word such as `orders` if it comes from the configuration.
+
+| key | holds |
+|---|---|
+| `events-subscription/{id}` | `Subscription` |
+| `events-progress/{name}` | `Progress` |
+| `event-held/{name}/{subject} {sequence}` | `Undelivered`: it has failed, or waits behind one that has |
+| `event-held-since/{name}/{sequence}` | the time of a held event: the index that finds the oldest |
+| `event-retry/{name}/{due}/{subject}` | nothing: the held events of this subject are tried at that time |
+| `event-given-up/{name}/{sequence}` | `Undelivered` |
+
+The first two sort directly before the log, `events/`. So one watch can cover all three. Whoever writes one of the last
+four also writes the subscriber's `Progress`, and compares its revision.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import kvstore
+from services.shared.events.envelope import Event
+from services.shared.events.log import moment_ms
+from services.shared.store.owners import Service
+from services.shared.store.records import encode
+
+QUEUE: Final = "events"
+DELIVER_JOB: Final = "deliver"
+FORGET_JOB: Final = "forget-subscriber"
+
+
+class Subscription(Struct, frozen=True, tag_field="v", tag=1):
+    """A third service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs these, and
+    so does `old_secret` until `old_until_ms`. Both are encrypted. `token_hash` is the SHA-256 of its token."""
+
+    id: int
+    name: str
+    url: str
+    types: tuple[str, ...]
+    created_ms: int
+    secret: str
+    token_hash: str
+    old_secret: str = ""
+    old_token_hash: str = ""
+    old_until_ms: int = 0
+
+
+class Progress(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """How far the webhooks of a subscriber are.
+
+    - `cursor`: each event up to this sequence is delivered, held, given up, or not wanted.
+    - `retry_ms`: when the next held event is due, or 0 if none is held.
+    - `paused_until_ms`: nothing is sent before this time.
+    - `failure`: why the last round has failed, or empty. `failures` counts such rounds in a row.
+    - `given_up_to`: no event after this sequence was given up.
+    - `acknowledged`: the revision of the last event that a configured subscriber has acknowledged.
+    """
+
+    cursor: str = ""
+    retry_ms: int = 0
+    paused_until_ms: int = 0
+    failure: str = ""
+    failures: int = 0
+    given_up_to: str = ""
+    acknowledged: int = 0
+
+
+class Undelivered(Struct, frozen=True, tag_field="v", tag=1):
+    """An event that a receiver has not acknowledged. Its time for retries counts from `since_ms`."""
+
+    event: Event
+    since_ms: int
+    attempts: int = 0
+    failure: str = ""
+
+
+decode_subscription: Final = msgspec.json.Decoder(Subscription).decode
+decode_progress: Final = msgspec.json.Decoder(Progress).decode
+decode_undelivered: Final = msgspec.json.Decoder(Undelivered).decode
+
+
+def subscriptions_of(service: Service) -> bytes:
+    return service.prefix + b"events-subscription/"
+
+
+def progresses_of(service: Service) -> bytes:
+    return service.prefix + b"events-progress/"
+
+
+def below(prefix: bytes, limit: int = 0) -> kvstore.Range:
+    """Return the read of the first records with this prefix."""
+    return kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=limit)
+
+
+class SubscriberKeys:
+    """The keys and the prefixes of one subscriber."""
+
+    def __init__(self, service: Service, name: int | str) -> None:
+        own = str(name).encode()
+        self.subscription = subscriptions_of(service) + own
+        self.progress = progresses_of(service) + own
+        self.held = b"%bevent-held/%b/" % (service.prefix, own)
+        self.held_since = b"%bevent-held-since/%b/" % (service.prefix, own)
+        self.retries = b"%bevent-retry/%b/" % (service.prefix, own)
+        self.given_up = b"%bevent-given-up/%b/" % (service.prefix, own)
+
+    def held_of(self, subject: str) -> bytes:
+        return b"%b%b " % (self.held, subject.encode())
+
+    def retry(self, due_ms: int, subject: str) -> bytes:
+        return b"%b%016d/%b" % (self.retries, due_ms, subject.encode())
+
+    def read_retry(self, key: bytes) -> tuple[int, str]:
+        """Return the time and the subject in a key that `retry` has made."""
+        due, _, subject = key[len(self.retries) :].partition(b"/")
+        return int(due), subject.decode()
+
+    def hold(self, one: Undelivered) -> list[kvstore.Put]:
+        """Return the writes that hold an event. If it is the first of its subject, the caller adds a `retry`."""
+        sequence = one.event.sequence.encode()
+        return [
+            kvstore.Put(self.held_of(one.event.subject) + sequence, encode(one)),
+            kvstore.Put(self.held_since + sequence, b"%d" % moment_ms(one.event)),
+        ]
+
+    def release(self, event: Event) -> list[kvstore.Delete]:
+        """Return the writes after which an event is no longer held."""
+        sequence = event.sequence.encode()
+        return [kvstore.Delete(self.held_of(event.subject) + sequence), kvstore.Delete(self.held_since + sequence)]

@@ -1,0 +1,237 @@
+"""One round of webhooks for one subscriber: it reads some events, sends them, and returns what to write.
+
+**A subscription** (`SubscriptionRound`) gets the events of one subject in order, and several subjects at once.
+1. If an event fails, it is *held*, and so are the later events of its subject. The cursor goes on, so other subjects do
+   not wait.
+2. The first held event of a subject is tried again after a pause that doubles, up to an hour.
+3. If it still fails after `RETRIES_S`, it is given up, and the next one of its subject has its turn.
+4. If a round has a backlog and delivers nothing, the next one waits `_PAUSE_S`. That bounds what a dead receiver costs.
+
+**A configured subscriber** (`round_in_order`) gets all events in the order of the log, and none is ever given up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import chain, zip_longest
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+import kvstore
+from services.shared.events.envelope import Event
+from services.shared.events.log import EventLog, end_of_revision
+from services.shared.events.records import Progress, SubscriberKeys, Undelivered, below, decode_undelivered
+from services.shared.events.sending import Sent
+from services.shared.store.ids import parse_id
+from services.shared.store.records import encode, read_ranges
+from services.shared.work.jobs import backoff_s
+
+RETRIES_S: Final = 3 * 24 * 3600  # a long weekend
+_RETRY_PAUSE_MAX_S: Final = 3600
+AT_ONCE: Final = 8  # requests to one receiver
+# A round takes this many new events, and about as many held ones. An event needs at most four writes, so all fit into
+# the 1,024 operations of a transaction.
+_EVENTS_MAX: Final = 100
+_SUBJECTS_MAX: Final = 50
+ROUND_S: Final = 5.0  # no request begins after this time. If the process dies, the events of a round are sent again
+_PAUSE_S: Final = 5.0
+
+AFTER_HEADER: Final = "Webhook-After"
+REWIND_HEADER: Final = "Webhook-Rewind"
+
+Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
+
+
+class Outcome(NamedTuple):
+    """The end of a round: the new progress, the other writes, and how many events were `delivered`, `failed` and
+    `given_up`."""
+
+    progress: Progress
+    writes: list[kvstore.Operation]
+    counts: Counter[str]
+
+
+async def round_in_order(
+    store: kvstore.Client,
+    log: EventLog,
+    progress: Progress,
+    types: Collection[str],
+    send: Send,
+    clock_ms: Callable[[], int],
+) -> Outcome:
+    """Send events one after the other, until one fails. The receiver may ask for earlier ones again."""
+    batch = await log.read(store, progress.cursor, _EVENTS_MAX, types)
+    counts: Counter[str] = Counter()
+    ends_s = time.monotonic() + ROUND_S
+    for event in batch.events:
+        sent = await send(event, {AFTER_HEADER: str(progress.acknowledged)})
+        counts["failed" if sent.failure else "delivered"] += 1
+        if sent.failure:
+            until_ms = clock_ms() + int(1000 * min(_PAUSE_S, backoff_s(progress.failures)))
+            asked = sent.headers.get(REWIND_HEADER, "") if sent.failure == "http_409" else ""
+            revision = 0 if asked == "0" else parse_id(asked)
+            if revision is not None:
+                progress = rewound(progress, revision)
+            failed = replace(progress, paused_until_ms=until_ms, failure=sent.failure, failures=progress.failures + 1)
+            return Outcome(failed, [], counts)
+        progress = Progress(event.sequence, acknowledged=event.revision)
+        if time.monotonic() >= ends_s:
+            return Outcome(progress, [], counts)
+    return Outcome(replace(progress, cursor=batch.last.sequence) if batch.last else progress, [], counts)
+
+
+def rewound(progress: Progress, revision: int) -> Progress:
+    """Return the progress of a configured subscriber that needs the events after `revision` again."""
+    cursor = min(progress.cursor, end_of_revision(revision))
+    return replace(progress, cursor=cursor, acknowledged=min(progress.acknowledged, revision))
+
+
+@dataclass
+class _Line:
+    """The events of one subject that a round may send, in order. `are_held`: they are stored as held. `has_more`: more
+    held events follow them."""
+
+    events: list[Undelivered] = field(default_factory=list)
+    are_held: bool = False
+    has_more: bool = False
+    has_failed: bool = False
+
+
+class SubscriptionRound:
+    """One round for a subscription. Call `run` once."""
+
+    def __init__(
+        self, store: kvstore.Client, keys: SubscriberKeys, progress: Progress, send: Send, clock_ms: Callable[[], int]
+    ) -> None:
+        self._store = store
+        self._keys = keys
+        self._progress = progress
+        self._send = send
+        self._clock_ms = clock_ms
+        self._counts: Counter[str] = Counter()
+        self._failure = ""
+        self._tried_to = progress.cursor  # the newest of the new events that was sent
+        self._retry_times: list[int] = []
+        self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
+
+    async def run(self, log: EventLog, types: Collection[str]) -> Outcome:
+        """Send the new events of these types, and the held ones that are due."""
+        batch = await log.read(self._store, self._progress.cursor, _EVENTS_MAX, types)
+        due = await self._due_lines()
+        new: dict[str, _Line] = {}
+        for event in batch.events:
+            new.setdefault(event.subject, _Line()).events.append(Undelivered(event, self._clock_ms()))
+        blocked = await self._with_held_events(list(new))
+        free = [line for subject, line in new.items() if subject not in blocked]
+        # New and held events take turns. So neither waits for all of the others if the receiver is slow.
+        lines = filter(None, chain.from_iterable(zip_longest(free, due.values())))
+        ends_s = time.monotonic() + ROUND_S
+        async with asyncio.TaskGroup() as group:
+            for _ in range(AT_ONCE):
+                group.create_task(self._send_lines(lines, ends_s))
+
+        is_down = bool(self._failure) and not self._counts["delivered"]
+        cursor = batch.last.sequence if batch.last else self._progress.cursor
+        if not is_down and any(line.events and not line.has_failed for line in free):
+            cursor = self._tried_to  # the receiver is only slow: the rest can wait in the log
+        for subject, line in new.items():
+            line.events = [one for one in line.events if one.event.sequence <= cursor]
+            self._write(*(put for one in line.events for put in self._keys.hold(one)))
+            if subject in due:
+                due[subject].has_more = True
+            elif subject not in blocked:
+                self._plan_retry(subject, line)
+        for subject, line in due.items():
+            # A receiver that never answers gets only a few requests in a round. The others must not pile up for ever.
+            while is_down and line.events and not line.has_failed and self._is_overdue(line.events[0]):
+                self._give_up(line, replace(line.events[0], failure=self._failure))
+            if line.has_failed:
+                self._write(*self._keys.hold(line.events[0]))
+            self._plan_retry(subject, line)
+
+        now, retry_ms = self._clock_ms(), min(self._retry_times, default=0)
+        has_backlog = batch.has_more or 0 < retry_ms <= now
+        progress = replace(
+            self._progress,
+            cursor=cursor,
+            retry_ms=retry_ms,
+            paused_until_ms=now + int(_PAUSE_S * 1000) if is_down and has_backlog else 0,
+            failure=self._failure or (self._progress.failure if retry_ms else ""),
+        )
+        return Outcome(progress, list(self._writes.values()), self._counts)
+
+    async def _due_lines(self) -> dict[str, _Line]:
+        """Read the first held events of the subjects whose time has come."""
+        if not self._progress.retry_ms:
+            return {}
+        subjects: dict[str, None] = {}
+        found = await self._store.range(prefix=self._keys.retries, limit=_SUBJECTS_MAX + 1)
+        for number, record in enumerate(found.records):
+            due_ms, subject = self._keys.read_retry(record.key)
+            if number == _SUBJECTS_MAX or due_ms > self._clock_ms():
+                self._retry_times.append(due_ms)
+                break
+            subjects[subject] = None
+            self._write(kvstore.Delete(record.key))
+        each = _EVENTS_MAX // max(1, len(subjects))
+        held = await read_ranges(self._store, [below(self._keys.held_of(subject), each) for subject in subjects])
+        return {
+            subject: _Line([decode_undelivered(one.value) for one in records], True, len(records) == each)
+            for subject, records in zip(subjects, held, strict=True)
+        }
+
+    async def _with_held_events(self, subjects: list[str]) -> set[str]:
+        if not self._progress.retry_ms:
+            return set()
+        held = await read_ranges(self._store, [below(self._keys.held_of(subject), 1) for subject in subjects])
+        return {subject for subject, records in zip(subjects, held, strict=True) if records}
+
+    async def _send_lines(self, lines: Iterator[_Line], ends_s: float) -> None:
+        """Take lines, and send their events. Those that are delivered or given up leave their line."""
+        for line in lines:
+            while line.events and not line.has_failed and time.monotonic() < ends_s:
+                first = line.events[0]
+                if not line.are_held:
+                    self._tried_to = max(self._tried_to, first.event.sequence)
+                failure = (await self._send(first.event, {})).failure
+                self._counts["failed" if failure else "delivered"] += 1
+                if not failure:
+                    self._remove_first(line)
+                    if first.event.sequence <= self._progress.given_up_to:  # a replay
+                        self._write(kvstore.Delete(self._keys.given_up + first.event.sequence.encode()))
+                    continue
+                self._failure = failure
+                line.events[0] = replace(first, attempts=first.attempts + 1, failure=failure)
+                if self._is_overdue(first):
+                    self._give_up(line, line.events[0])
+                else:
+                    line.has_failed = True
+
+    def _is_overdue(self, one: Undelivered) -> bool:
+        return self._clock_ms() >= one.since_ms + RETRIES_S * 1000
+
+    def _give_up(self, line: _Line, first: Undelivered) -> None:
+        self._remove_first(line)
+        self._counts["given_up"] += 1
+        self._write(kvstore.Put(self._keys.given_up + first.event.sequence.encode(), encode(first)))
+        self._progress = replace(self._progress, given_up_to=max(self._progress.given_up_to, first.event.sequence))
+
+    def _remove_first(self, line: _Line) -> None:
+        first = line.events.pop(0)
+        if line.are_held:
+            self._write(*self._keys.release(first.event))
+
+    def _plan_retry(self, subject: str, line: _Line) -> None:
+        if line.events or line.has_more:
+            pause_s = min(_RETRY_PAUSE_MAX_S, 2 ** (line.events[0].attempts - 1)) if line.has_failed else 0
+            self._retry_times.append(self._clock_ms() + pause_s * 1000)
+            self._write(kvstore.Put(self._keys.retry(self._retry_times[-1], subject), b""))
+
+    def _write(self, *writes: kvstore.Put | kvstore.Delete) -> None:
+        for write in writes:
+            self._writes[write.key if isinstance(write, kvstore.Put) else write.start] = write
