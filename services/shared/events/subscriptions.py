@@ -1,0 +1,334 @@
+"""Subscriptions: admins make one for each third service.
+
+A subscription has two secrets. Its *token* lets the third service read events, and nothing else. The store has only a
+hash of it. Its *secret* signs its webhooks, and is stored encrypted. An admin sees both once, when they are made.
+
+Each change is an idempotent command, so it has an entry in the audit log. The entry names only the host of a URL,
+because some receivers have a password in their path.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import secrets
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Annotated, Final
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
+from yarl import URL
+
+import kvstore
+from services.shared.events.delivery import Delivery
+from services.shared.events.envelope import Event, EventId, sequence_of
+from services.shared.events.log import end_of_revision
+from services.shared.events.records import (
+    FORGET_JOB,
+    QUEUE,
+    Progress,
+    SubscriberKeys,
+    Subscription,
+    Undelivered,
+    below,
+    decode_progress,
+    decode_subscription,
+    decode_undelivered,
+    subscriptions_of,
+)
+from services.shared.events.sending import why_refused
+from services.shared.events.signatures import new_secret
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import Change
+from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.ids import Ids, Timestamp, parse_id
+from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.records import body_of, encode, read_keys
+from services.shared.web.bodies import Name, RequestBody
+from services.shared.web.paging import Page, PageQuery, page_of
+from services.shared.work import jobs
+
+# Each may keep one of a worker's 32 places busy, and each reads the whole log.
+SUBSCRIPTIONS_MAX: Final = 16
+OVERLAP_MAX_S: Final = 24 * 3600  # time enough to deploy a receiver with the new secrets
+TOKEN_PREFIX: Final = "kvsub_"  # noqa: S105  # not a secret
+
+Url = Annotated[
+    str, Meta(min_length=1, max_length=2000, pattern=r"\A[!-~]+\Z", examples=["https://books.example.com/webhooks"])
+]
+Types = Annotated[
+    tuple[Annotated[str, Meta(max_length=40, examples=["order.*"])], ...],
+    Meta(max_length=64, description="Types such as `order.placed`, or `order.*` for all of a kind. Empty means all."),
+]
+
+
+class SubscriptionInput(RequestBody, frozen=True):
+    """A new subscription. Without a `url`, it gets no webhooks, and reads the events by itself."""
+
+    name: Name
+    url: Url | UnsetType = UNSET
+    types: Types = ()
+
+
+class SubscriptionChange(RequestBody, frozen=True):
+    """The fields of a subscription that change."""
+
+    name: Name | UnsetType = UNSET
+    url: Url | UnsetType = UNSET
+    types: Types | UnsetType = UNSET
+
+
+class RotationInput(RequestBody, frozen=True):
+    """For `overlap_s` seconds, the old token stays valid, and webhooks have both signatures. After a leak, send 0."""
+
+    overlap_s: Annotated[int, Meta(ge=0, le=OVERLAP_MAX_S)] = OVERLAP_MAX_S
+
+
+class ReplayInput(RequestBody, frozen=True):
+    """`after` is the id of the last event that need not be sent again. Without it, all events are sent again."""
+
+    after: EventId | UnsetType = UNSET
+
+
+class SubscriptionBody(Struct, frozen=True):
+    """A subscription. `lag_s` is the age of the oldest event that its `url` still has to get, or 0. If events wait for
+    a retry, `failure` says why the last attempt failed: `http_` and a status, `timeout`, `tls`, `unreachable` or
+    `internal_address`."""
+
+    id: int
+    name: str
+    url: str | None
+    types: tuple[str, ...]
+    created_at: Timestamp
+    lag_s: int
+    failure: str | None
+
+
+class SubscriptionSecretsBody(Struct, frozen=True):
+    """Keep these now: no other request shows them. `token` is for `GET /v1/events`. `secret` verifies webhooks."""
+
+    id: int
+    token: str
+    secret: str
+
+
+class GivenUpBody(Struct, frozen=True):
+    """An event that the receiver did not acknowledge for three days. `failure` says why the last attempt failed."""
+
+    event: Event
+    attempts: int
+    failure: str
+
+
+class _Stored(Struct, frozen=True):
+    """A subscription and its progress. `unchanged` compares the first, and `same_progress` the second."""
+
+    subscription: Subscription
+    progress: Progress
+    keys: SubscriberKeys
+    unchanged: kvstore.Compare
+    same_progress: kvstore.Compare
+
+
+class Subscriptions:
+    """The subscriptions of one service, whose events have the given `types`. Each method that takes an id raises
+    `Problem` `not_found`."""
+
+    def __init__(self, store: kvstore.Client, delivery: Delivery, types: Collection[str]) -> None:
+        self._store = store
+        self._delivery = delivery
+        self._service = delivery.events.service
+        self._filters = {*types, *(f"{one.partition('.')[0]}.*" for one in types)}
+        self._ids = Ids()
+
+    async def of_token(self, token: str) -> Subscription | None:
+        """Return the subscription to which a token belongs, or None."""
+        number = parse_id(token.removeprefix(TOKEN_PREFIX).partition("_")[0])
+        record = await self._store.get(SubscriberKeys(self._service, number).subscription) if number else None
+        if record is None:
+            return None
+        found, given = decode_subscription(record.value), _hash(token)
+        old = found.old_token_hash if self._delivery.clock_ms() < found.old_until_ms else ""
+        return found if hmac.compare_digest(given, found.token_hash) or hmac.compare_digest(given, old) else None
+
+    def why_unknown(self, types: Collection[str]) -> str:
+        """Return what is wrong with a filter, or an empty text. A misspelt type must not silently match nothing."""
+        unknown = [one for one in types if one not in self._filters]
+        return f"This service has no events of the type {unknown[0][:40]!r}" if unknown else ""
+
+    async def read(self, number: int) -> SubscriptionBody:
+        """Return a subscription."""
+        stored = await self._stored(number)
+        return await self._body(stored.subscription, stored.progress)
+
+    async def page(self, query: PageQuery) -> Page[SubscriptionBody]:
+        """Return a page of the subscriptions, the oldest first."""
+        page = await page_of(self._store, subscriptions_of(self._service), query)
+        found = [decode_subscription(record.value) for record in page.data]
+        progresses = await read_keys(self._store, (SubscriberKeys(self._service, one.id).progress for one in found))
+        pairs = zip(found, progresses, strict=True)
+        return page.showing([await self._body(one, decode_progress(its.value)) for one, its in pairs if its])
+
+    async def given_up(self, number: int, query: PageQuery) -> Page[GivenUpBody]:
+        """Return a page of the events that were given up, the oldest first."""
+        page = await page_of(self._store, (await self._stored(number)).keys.given_up, query)
+        return page.showing(body_of(GivenUpBody, decode_undelivered(record.value)) for record in page.data)
+
+    async def create(self, command: IdempotentRequest, given: SubscriptionInput) -> Answer:
+        """Make a subscription. Its webhooks begin with the next event. Raises `Problem`: `invalid_body`,
+        `too_many_subscriptions`."""
+        self._check(given)
+        every = below(subscriptions_of(self._service))
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            found = await self._store.range(every.start, every.end, keys_only=True)
+            if len(found.records) >= SUBSCRIPTIONS_MAX:
+                raise Problem("too_many_subscriptions", f"There may be at most {SUBSCRIPTIONS_MAX}: delete one first")
+            blank = Subscription(self._ids.next(), given.name, given.url or "", given.types, 0, "", "")
+            made, shown = await self._with_new_secrets(replace(blank, created_ms=self._delivery.clock_ms()))
+            keys = SubscriberKeys(self._service, made.id)
+            has_room = kvstore.Compare(
+                every.start, kvstore.Target.COUNT, kvstore.Relation.LESS, SUBSCRIPTIONS_MAX, every.end
+            )
+            progress = Progress(end_of_revision(found.revision))
+            return Attempt(
+                Answer(201, shown, f"/v1/subscriptions/{made.id}", is_personal=True),
+                [has_room, kvstore.absent(keys.subscription)],
+                [kvstore.Put(keys.subscription, encode(made)), kvstore.Put(keys.progress, encode(progress))],
+                change=Change(after=_recorded(made)),
+            )
+
+        return await command.run(self._store, prepare)
+
+    async def change(self, command: IdempotentRequest, number: int, given: SubscriptionChange) -> Answer:
+        """Change a subscription. If it gets its first URL, its webhooks begin with the next event. Raises `Problem`
+        `invalid_body`."""
+        self._check(given)
+        fields = {name: value for name in given.__struct_fields__ if (value := getattr(given, name)) is not UNSET}
+
+        async def attempt(stored: _Stored) -> Attempt:
+            before, after = stored.subscription, replace(stored.subscription, **fields)
+            writes = [kvstore.Put(stored.keys.subscription, encode(after))]
+            if after.url and not before.url:
+                now = end_of_revision((await self._store.range(stored.keys.progress)).revision)
+                writes.append(kvstore.Put(stored.keys.progress, encode(Progress(now))))
+            shown = encode(await self._body(before, stored.progress, after))
+            change = Change(before=_recorded(before), after=_recorded(after))
+            return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
+
+        return await self._run(command, number, attempt)
+
+    async def rotate(self, command: IdempotentRequest, number: int, overlap_s: int) -> Answer:
+        """Give a subscription a new token and a new secret."""
+
+        async def attempt(stored: _Stored) -> Attempt:
+            old, until_ms = stored.subscription, self._delivery.clock_ms() + overlap_s * 1000
+            if overlap_s:
+                old = replace(old, old_secret=old.secret, old_token_hash=old.token_hash, old_until_ms=until_ms)
+            else:
+                old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
+            new, shown = await self._with_new_secrets(old)
+            put, change = kvstore.Put(stored.keys.subscription, encode(new)), Change(after={"overlap_s": overlap_s})
+            return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], [put], change=change)
+
+        return await self._run(command, number, attempt)
+
+    async def delete(self, command: IdempotentRequest, number: int) -> Answer:
+        """Delete a subscription. A job deletes its held events, because there may be many."""
+
+        async def attempt(stored: _Stored) -> Attempt:
+            shown = encode(await self._body(stored.subscription, stored.progress))
+            writes: list[kvstore.Operation] = [
+                kvstore.Delete(stored.keys.subscription),
+                kvstore.Delete(stored.keys.progress),
+                jobs.put(self._service, FORGET_JOB, str(number), queue=QUEUE),
+            ]
+            change = Change(before=_recorded(stored.subscription))
+            return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
+
+        return await self._run(command, number, attempt)
+
+    async def replay(self, command: IdempotentRequest, number: int, after: str) -> Answer:
+        """Send all events after the one with the id `after` again, or all if it is empty. Raises `Problem`:
+        `no_webhooks`, `cursor_expired`, `cursor_unknown`."""
+
+        async def attempt(stored: _Stored) -> Attempt:
+            _check_webhooks(stored.subscription)
+            await self._delivery.events.resume(self._store, after, 1)
+            progress = replace(stored.progress, cursor=min(stored.progress.cursor, sequence_of(after)))
+            return await self._replayed(stored, progress, [], Change(after={"after": after}))
+
+        return await self._run(command, number, attempt)
+
+    async def replay_given_up(self, command: IdempotentRequest, number: int, event_id: str) -> Answer:
+        """Give an event that was given up another three days."""
+
+        async def attempt(stored: _Stored) -> Attempt:
+            record = await self._store.get(stored.keys.given_up + sequence_of(event_id).encode())
+            if record is None or (event := decode_undelivered(record.value).event).id != event_id:
+                raise Problem("not_found", "No such event was given up, or it was replayed already")
+            now = self._delivery.clock_ms()
+            writes: list[kvstore.Operation] = [
+                kvstore.Delete(record.key),
+                *stored.keys.hold(Undelivered(event, now)),
+                kvstore.Put(stored.keys.retry(now, event.subject), b""),
+            ]
+            progress = replace(stored.progress, retry_ms=now)
+            return await self._replayed(stored, progress, writes, Change(after={"event": event_id}))
+
+        return await self._run(command, number, attempt)
+
+    async def _replayed(
+        self, stored: _Stored, progress: Progress, writes: list[kvstore.Operation], change: Change
+    ) -> Attempt:
+        put = kvstore.Put(stored.keys.progress, encode(replace(progress, paused_until_ms=0)))
+        answer = Answer(202, encode(await self._body(stored.subscription, progress)), is_personal=True)
+        return Attempt(answer, [stored.same_progress], [put, *writes], change=change)
+
+    async def _run(
+        self, command: IdempotentRequest, number: int, attempt: Callable[[_Stored], Awaitable[Attempt]]
+    ) -> Answer:
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            return await attempt(await self._stored(number))
+
+        return await command.run(self._store, prepare)
+
+    async def _stored(self, number: int) -> _Stored:
+        keys = SubscriberKeys(self._service, number)
+        found, progress = await read_keys(self._store, (keys.subscription, keys.progress))
+        if found is None or progress is None:
+            raise Problem("not_found", "There is no such subscription")
+        unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (found, progress))
+        return _Stored(decode_subscription(found.value), decode_progress(progress.value), keys, *unchanged)
+
+    async def _body(
+        self, stored: Subscription, progress: Progress, changed: Subscription | None = None
+    ) -> SubscriptionBody:
+        lag_s = int(await self._delivery.lag_s(str(stored.id))) if stored.url else 0
+        return body_of(SubscriptionBody, changed or stored, lag_s=lag_s, failure=progress.failure or None)
+
+    async def _with_new_secrets(self, subscription: Subscription) -> tuple[Subscription, bytes]:
+        """Return the subscription with a new token and a new secret, and the body that shows them."""
+        token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
+        sealed = await personal_data(self._store, self._service).seal_text(secret, SHOP)
+        shown = encode(SubscriptionSecretsBody(subscription.id, token, secret))
+        return replace(subscription, secret=sealed, token_hash=_hash(token)), shown
+
+    def _check(self, given: SubscriptionInput | SubscriptionChange) -> None:
+        if given.url is not UNSET and (why := why_refused(given.url, self._delivery.allowed)):
+            raise field_problem("/url", "invalid_value", why)
+        if why := self.why_unknown(given.types or ()):
+            raise field_problem("/types", "invalid_value", why)
+
+
+def _check_webhooks(subscription: Subscription) -> None:
+    if not subscription.url:
+        raise Problem("no_webhooks", "Give it a url first, or read GET /v1/events from an earlier cursor")
+
+
+def _recorded(subscription: Subscription) -> dict[str, object]:
+    return {"name": subscription.name, "host": URL(subscription.url).raw_host, "types": subscription.types}
+
+
+def _hash(token: str) -> str:
+    return hashlib.sha256(token.encode(errors="replace")).hexdigest()
