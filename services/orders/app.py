@@ -14,6 +14,7 @@ from aiohttp import web
 from msgspec import Struct
 
 import kvstore
+from services.contracts.events import ORDER_TYPES
 from services.orders.api import OrderEndpoints
 from services.orders.catalogue.api import CategoryApi, PictureApi, ProductApi, StockApi
 from services.orders.catalogue.catalogue import Catalogue
@@ -27,6 +28,7 @@ from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment.api import FulfilmentEndpoints
 from services.orders.order.order_store import OrderStore
+from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.staff.api import NoteEndpoints
@@ -41,6 +43,16 @@ from services.shared.web.endpoints import Api
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.logs import AccessLog
 from services.shared.web.public_keys import FetchedKeys
+from services.shared.events.api import add_event_endpoints
+from services.shared.events.delivery import Delivery
+from services.shared.events.sending import Networks
+from services.shared.store.idempotency import Idempotency
+from services.shared.store.owners import Service
+from services.shared.web.app import METRICS, new_app
+from services.shared.web.endpoints import Api
+from services.shared.web.limits import Allowance, Limit
+from services.shared.web.logs import AccessLog
+from services.shared.web.streams import Streams
 from services.shared.web.tokens import Tokens
 from services.shared.work.api import WorkEndpoints
 
@@ -49,13 +61,15 @@ PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the
 
 class Settings(Struct, frozen=True, kw_only=True):
     """The settings of a deployment. Each process calls `provider` once, with its HTTP client. Without an `allowance`,
-    customers may have any amount stored. Without a `users_url`, only the public keys in the store verify tokens."""
+    customers may have any amount stored. Without a `users_url`, only the public keys in the store verify tokens.
+    Subscriptions may have internal addresses only in `webhook_networks`."""
 
     users_url: str = ""
     provider: OpenProvider = open_sandbox
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
     allowance: Allowance | None = None
+    webhook_networks: Networks = ()
 
 
 def create_app(
@@ -77,13 +91,14 @@ def create_app(
         limit,
         settings.allowance,
     )
-    pictures = Pictures(store, catalogue)
+    pictures, streams = Pictures(store, catalogue), Streams()
+    delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
     api.add(ProductApi(catalogue, ProductSearch(store), pictures), tag="Products")
     api.add(PictureApi(pictures), tag="Products")
     api.add(CategoryApi(Categories(store, catalogue)), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
     api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
-    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens)), tag="Orders")
+    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams)), tag="Orders")
     api.add(PaymentEndpoints(orders), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     webhooks = WebhookEndpoints(store, settings.provider)
@@ -91,9 +106,11 @@ def create_app(
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(AuditEndpoints(store, Service.ORDERS, AuditLog(store, Service.ORDERS)), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
+    add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = new_app(store, api, access_log)
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(webhooks.running)
+    app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
     return app

@@ -90,6 +90,11 @@ PROBLEMS: dict[str, Kind] = {
     "not_paid": Kind(409, "The order is not paid"),
     "no_delivery_address": Kind(409, "The order has no delivery address"),
     "invalid_webhook": Kind(400, "The webhook is not valid"),
+    # events
+    "cursor_expired": Kind(410, "Events after your cursor are no longer kept"),
+    "cursor_unknown": Kind(410, "The service does not have the event of your cursor"),
+    "too_many_subscriptions": Kind(409, "There are too many subscriptions"),
+    "no_webhooks": Kind(409, "The subscription has no URL"),
     # the service and its store
     "internal": Kind(500, "The service has an internal error"),
     "overloaded": Kind(503, "The service has too many requests at once", retryable=True),

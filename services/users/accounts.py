@@ -38,7 +38,9 @@ from services.users.email_index import email_key, owner_of
 from services.users.emails import checked_email, normalise_email
 from services.users.mail_jobs import NOTICE_PASSWORD, ask_for_mail
 from services.users.passwords import Passwords, check_password
+from services.users.public_events import account_created
 from services.users.records import (
+    EVENTS,
     StoredUser,
     User,
     erased_key,
@@ -292,8 +294,8 @@ def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
     ]
 
 
-async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Put]:
-    """Return the writes of a new account: its key, its record and its index entries."""
+async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Operation]:
+    """Return the writes of a new account: its key, its record, its index entries and its event."""
     personal = personal_data(store, Service.USERS)
     return [
         *await personal.new_key(user.id),
@@ -301,6 +303,7 @@ async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[
         kvstore.Put(index, b"%d" % user.id),
         kvstore.Put(newest_key(user.id), b""),
         kvstore.Put(role_key(user.role, user.id), b""),
+        EVENTS.append(account_created(user)),
     ]
 
 

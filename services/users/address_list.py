@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from services.contracts import events
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.users import AddressBody
 from services.shared.problems import Problem
@@ -20,7 +21,8 @@ from services.shared.store.records import body_of, write
 from services.shared.web.paging import Page, PageQuery, page_of
 from services.users.audit_log import Action
 from services.users.credentials import read_user
-from services.users.records import Address, address_key, addresses_of
+from services.users.public_events import of_address
+from services.users.records import EVENTS, Address, address_key, addresses_of
 
 ADDRESSES_MAX: Final = 20  # homes, offices, relatives
 
@@ -64,6 +66,7 @@ class PostalAddresses:
             if await txn.get(key) is not None:
                 raise Problem("contended", "Try again")  # another process drew the same id in this millisecond
             txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
+            EVENTS.emit(txn, *of_address(events.ADDRESS_ADDED, user_id, address.id))
             write(txn, await self._audit.puts(Action.ADDRESS_ADDED, origin, user_id, {"address": str(address.id)}))
             return address
 
@@ -84,6 +87,7 @@ class PostalAddresses:
                 address_key(user_id, address_id),
                 await personal_data(self._store, Service.USERS).encode(address, user_id),
             )
+            EVENTS.emit(txn, *of_address(events.ADDRESS_CHANGED, user_id, address_id))
             write(txn, await self._audit.puts(Action.ADDRESS_CHANGED, origin, user_id, {"address": str(address_id)}))
             return address
 
@@ -96,6 +100,7 @@ class PostalAddresses:
             stored = await self._stored(await txn.get(address_key(user_id, address_id)))
             check(stored.revision)
             txn.delete(address_key(user_id, address_id))
+            EVENTS.emit(txn, *of_address(events.ADDRESS_DELETED, user_id, address_id))
             write(txn, await self._audit.puts(Action.ADDRESS_DELETED, origin, user_id, {"address": str(address_id)}))
 
         await self._store.run_transaction(body)

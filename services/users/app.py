@@ -14,7 +14,9 @@ import structlog
 from aiohttp import web
 
 import kvstore
+from services.contracts.events import USER_TYPES
 from services.shared.customer_keys import beside, keys_checked
+from services.shared.events.api import add_event_endpoints
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.web.app import new_app
@@ -22,6 +24,12 @@ from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
+from services.shared.web.app import METRICS, new_app
+from services.shared.web.endpoints import Api
+from services.shared.web.limits import Limit
+from services.shared.web.logs import AccessLog
+from services.shared.web.streams import Streams
+from services.shared.web.tokens import Tokens
 from services.shared.work.api import WorkEndpoints
 from services.shared.work.worker import PAUSE_S, Worker
 from services.users.api_account import AccountApi, MyAccountApi
@@ -58,6 +66,7 @@ def create_app(
     api.add(AdminApi(service), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
+    add_event_endpoints(api, store, service.delivery, USER_TYPES, tokens, Streams())
     app = new_app(store, api, access_log)
 
     async def passwords_of(_: web.Application) -> AsyncIterator[None]:
@@ -76,6 +85,7 @@ def create_app(
         app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, settings.erased_list).run))
     app.cleanup_ctx.append(passwords_of)
     app.cleanup_ctx.append(worker_of)
+    app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry)))
     return app
 
 

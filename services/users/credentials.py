@@ -19,7 +19,9 @@ from services.users.audit_log import Action
 from services.users.email_index import email_key
 from services.users.emails import index_name, normalise_email
 from services.users.passwords import Passwords
+from services.users.public_events import account_changes
 from services.users.records import (
+    EVENTS,
     NOBODY,
     KnownAddresses,
     StoredUser,
@@ -178,7 +180,9 @@ async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: in
 
 
 async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User) -> None:
-    """Write an account within `txn`."""
+    """Change an account within `txn`, and write the events of that change."""
+    for event in account_changes((await read_user(store, txn, user.id)).user, user):
+        EVENTS.emit(txn, *event)
     txn.put(user_key(user.id), await personal_data(store, Service.USERS).encode(user, user.id))
 
 

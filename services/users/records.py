@@ -43,12 +43,16 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
+from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
+from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key as erased_key
 from services.shared.store.sealing import Personal, outline
 from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
+
+EVENTS: Final = EventLog(Service.USERS)
 
 USERS: Final = b"users/user/"
 NEWEST: Final = b"users/user-newest/"

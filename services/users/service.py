@@ -9,6 +9,8 @@ from pathlib import Path
 from msgspec import Struct
 
 import kvstore
+from services.shared.events.delivery import Delivery, Subscriber
+from services.shared.events.sending import Networks
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -26,7 +28,7 @@ from services.users.erasure import FORGET_KIND, Erasure, Retention
 from services.users.mail_jobs import KIND, Mailing
 from services.users.mailers import FileMailer, Mailer
 from services.users.passwords import Passwords
-from services.users.records import NOBODY, User
+from services.users.records import EVENTS, NOBODY, User
 from services.users.recovery import Recovery
 from services.users.sessions import Sessions
 from services.users.signing_keys import SigningKeys, rotate
@@ -37,12 +39,15 @@ MAIL_DIRECTORY = "data/mail"
 
 class Settings(Struct, frozen=True, kw_only=True):
     """Settings of a deployment. Without an `allowance`, customers may have any amount stored. `erased_list` is the file
-    of `erased_list.py`. Without it, another process has to keep the list. `clock_ms` is for tests."""
+    of `erased_list.py`. Without it, another process has to keep the list. `subscribers` are the shop's own services
+    that get events. Subscriptions may have internal addresses only in `webhook_networks`. `clock_ms` is for tests."""
 
     mailer: Mailer = FileMailer(MAIL_DIRECTORY)
     retention: Retention = Retention()
     allowance: Allowance | None = None
     erased_list: Path | None = None
+    subscribers: tuple[Subscriber, ...] = ()
+    webhook_networks: Networks = ()
     clock_ms: Callable[[], int] = now_ms
 
 
@@ -55,6 +60,7 @@ class UserService:
         self.tokens = tokens = Tokens(self.keys, Audience.USERS)
         self.passwords = passwords
         self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store, Service.USERS)
+        self.delivery = Delivery(store, EVENTS, settings.subscribers, settings.webhook_networks, clock_ms)
         throttle = Throttle(store, clock_ms)
         self.sessions = Sessions(store, tokens, self.audit, clock_ms)
         credentials = Credentials(store, passwords, throttle, self.audit)

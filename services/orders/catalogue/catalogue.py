@@ -40,6 +40,7 @@ from services.orders.catalogue.records import (
     product_key,
     reserved_key,
 )
+from services.orders.order.public_events import EVENT_LOG, stock_changed
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
@@ -287,7 +288,8 @@ def adjustment_operations(first: Adjustment, *more: Adjustment) -> list[kvstore.
     assert all(one.sku == first.sku for one in adjustments)
     # A transaction may write a key only once, so there is one `Add` for all.
     change = kvstore.Add(on_hand_key(first.sku), sum(one.delta for one in adjustments), min=0, max=STOCK_MAX)
-    return [change, *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments)]
+    events = EVENT_LOG.append(*(stock_changed(one.sku, one.delta, adjustment_id=one.id) for one in adjustments))
+    return [change, events, *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments)]
 
 
 def no_product(sku: str) -> Problem:

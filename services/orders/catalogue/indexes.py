@@ -20,6 +20,7 @@ from typing import Final
 import kvstore
 from services.orders.catalogue.records import Product, product_key
 from services.orders.catalogue.words import words_of, words_of_name
+from services.orders.order.public_events import EVENT_LOG, of_product
 from services.shared.store.records import encode
 
 # A SKU has at most 32 words. A Chinese name of 200 characters has 200 words. A change may add 256 entries and delete
@@ -79,4 +80,5 @@ def product_operations(product: Product, before: Product | None) -> list[kvstore
         kvstore.Put(product_key(product.sku), encode(product)),
         *(kvstore.Put(key, b"") for key in sorted(keys - held)),
         *(kvstore.Delete(key) for key in sorted(held - keys)),
+        EVENT_LOG.append(of_product(product.sku, is_new=before is None)),
     ]

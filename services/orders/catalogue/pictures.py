@@ -24,6 +24,7 @@ import kvstore
 from services.orders.catalogue.catalogue import PUT_ATTEMPTS, Catalogue, no_other_key, no_product, target_of
 from services.orders.catalogue.records import PICTURES, Product, decode_product, hash_in, picture_hash_key, product_key
 from services.orders.catalogue.resizing import Picture, Size, picture_of_upload
+from services.orders.order.public_events import EVENT_LOG, of_product
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.owners import Service
@@ -113,7 +114,7 @@ def showing_operations(sku: str, product: kvstore.Record, before: str, after: st
     transaction has to compare the revision of `product`, and to write the files of the new picture."""
     if before == after:
         return []
-    operations: list[kvstore.Operation] = [kvstore.Put(product.key, product.value)]
+    operations: list[kvstore.Operation] = [kvstore.Put(product.key, product.value), EVENT_LOG.append(of_product(sku))]
     if after:
         operations.append(kvstore.Put(picture_hash_key(sku), after.encode()))
         operations.append(kvstore.Put(_products_of(after) + sku.encode(), b""))

@@ -12,7 +12,8 @@ Rules are pure functions: they use no store and no provider, and their only cloc
 Every draft does this:
 - It writes the order's record, even if only a part has changed. So changes of one order follow each other.
 - It changes stock by `Add`, so orders of the same product do not make each other fail. No stock falls below 0.
-- It writes an event for each new state.
+- It writes an event for each new state into the order's history.
+- It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
@@ -26,17 +27,21 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any, Final
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
+from services.orders.order.bodies import order_of, part_body
+from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_changed
 from services.orders.order.records import (
+    DECODERS,
     EventRecord,
     Order,
     OrderLine,
     P,
+    Part,
     Payment,
     Refund,
     Return,
@@ -58,6 +63,7 @@ from services.orders.order.records import (
     part_prefix,
     user_order_key,
 )
+from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -135,6 +141,7 @@ class Draft:
         self.has_address = before.has_address
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
         self._stock: Counter[bytes] = Counter()
+        self._events: list[EventRecord] = []
 
     # --- for rules ----------------------------------------------------------------------------------------------------
 
@@ -151,7 +158,7 @@ class Draft:
 
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
-        self.order = msgspec.structs.replace(self.order, **changes)
+        self.order = replace(self.order, **changes)
 
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
@@ -177,7 +184,7 @@ class Draft:
         """Add a part, or change fields of it. A new state is told as an event."""
         parts, noun = parts_of(self, type(part)), part.machine.noun
         before = parts.get(part.number)
-        parts[part.number] = part = msgspec.structs.replace(part, updated_ms=self.now_ms, **changes)
+        parts[part.number] = part = replace(part, updated_ms=self.now_ms, **changes)
         key = part_key(noun, self.order.id, part.number)
         self._writes[key] = kvstore.Put(key, encode(part))
         if before is None or before.state is not part.state:
@@ -216,6 +223,7 @@ class Draft:
         key = event_key(self.order.id, seq)
         event = EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor)
         self._writes[key] = kvstore.Put(key, encode(event))
+        self._events.append(event)
 
     def want_attention(self, code: str) -> None:
         """Ask staff to look at the order, for the reason `code`. Customers see the event without the code. If the code
@@ -310,7 +318,7 @@ class Draft:
             return []
         if self.order.forget_by_ms and not self.order.is_under_way:
             self.forget_address()
-        order, before = msgspec.structs.replace(self.order, updated_ms=self.now_ms), self._before.order
+        order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
         writes: list[kvstore.Operation] = [
             kvstore.Add(key, delta, min=0) for key, delta in sorted(self._stock.items()) if delta
         ]
@@ -322,19 +330,47 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
+        if happened := [*self._order_events(), *self._stock_events()]:
+            writes.append(EVENT_LOG.append(*happened))
         return [*writes, *self._writes.values()]
+
+    def _order_events(self) -> list[Happened]:
+        """Return the events for other services. A thing that has changed without an event of its own is `updated`."""
+        parts: dict[tuple[str, int | None], Part] = {
+            (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
+        }
+        happened: list[Happened] = []
+        untold = dict(parts)
+        for event in self._events:
+            name = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))
+            untold.pop(name, None)
+            lines = {"lines": event.data["lines"]} if "lines" in event.data else {}
+            happened.append(of_order(event.type, self.order, parts.get(name), **lines))
+        for (noun, _), part in untold.items():
+            before = parts_of(self._before, type(part))[part.number]
+            if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
+                happened.append(of_order(f"{noun}.updated", self.order, part))
+        if not happened and order_of(self.order) != order_of(self._before.order):
+            happened.append(of_order("order.updated", self.order))
+        return happened
+
+    def _stock_events(self) -> list[Happened]:
+        keys = (on_hand_key, reserved_key, allocated_key)
+        changes = {line.sku: [self._stock[key(line.sku)] for key in keys] for line in self.order.lines}
+        return [stock_changed(sku, *deltas, order_id=self.order.id) for sku, deltas in changes.items() if any(deltas)]
 
 
 def creation(order: Order, ship_to: bytes) -> list[kvstore.Operation]:
-    """Return the writes of a new order: its record, its index entries, its address, and the job for its expiry.
-    `ship_to` is a `ShipTo` as it is stored, or empty. The caller adds the stock, and a comparison that the order's id
-    is free.
+    """Return the writes of a new order: its record, its index entries, its event, its address, and the job for its
+    expiry. `ship_to` is a `ShipTo` as it is stored, or empty. The caller adds the stock, and a comparison that the
+    order's id is free.
 
     A `Draft` could write the same, but that would make placing an order a fifth slower."""
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), encode(order)),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), b""),
+        EVENT_LOG.append(placed(order)),
     ]
     if order.state is OrderState.PENDING_PAYMENT:
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))

@@ -1,4 +1,4 @@
-"""The events of orders and stock for other services (`services/shared/events/log.py`).
+"""The events of orders, products and stock for other services (`services/shared/events/log.py`).
 
 An order's own history (`EventRecord`) stays for ever, and may quote what people typed. These events have only ids,
 states and numbers.
@@ -43,6 +43,11 @@ def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0,
     """Return the event that a product's three numbers have changed by these amounts."""
     data = {"sku": sku, "on_hand": on_hand, "reserved": reserved, "allocated": allocated, **cause}
     return events.STOCK_CHANGED, events.product(sku), data
+
+
+def of_product(sku: str, *, is_new: bool = False) -> Happened:
+    """Return the event that a product was written."""
+    return events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED, events.product(sku), {"sku": sku}
 
 
 def _implied(stored: Happened) -> Iterator[Happened]:

@@ -1,7 +1,7 @@
 """Notes of staff on an order. Customers never see them.
 
-A note is a record of its own. It does not change the order, and has no event. So a customer cannot even tell that there
-is one.
+A note is a record of its own. It does not change the order, and is not in its history. So a customer cannot even tell
+that there is one.
 
 Staff write personal things into notes. So the text is encrypted with the shop's key, as the order's address is, and it
 is not in the audit log. After the customer's account is erased, no note can be added, and `erasure.py` deletes the
@@ -14,8 +14,10 @@ from collections.abc import Sequence
 from typing import Final
 
 import kvstore
+from services.contracts import events
 from services.contracts.orders import NoteBody
 from services.orders.order.order_store import no_order
+from services.orders.order.public_events import EVENT_LOG
 from services.orders.order.records import Note, decode_order, note_key, notes_of, order_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
@@ -49,11 +51,13 @@ class OrderNotes:
                 raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
             note = Note(order_id, len(notes) + 1, text, user_id, now_ms())
             key = note_key(order_id, note.number)
+            data = {"order_id": order_id, "user_id": customer, "number": note.number}
+            event = EVENT_LOG.append((events.NOTE_ADDED, events.order(order_id), data))
             return Attempt(
                 Answer(201, encode(body_of(NoteBody, note)), is_personal=True),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
                 compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.USERS, customer))],
-                success=[kvstore.Put(key, await self._personal.encode(note, SHOP))],
+                success=[kvstore.Put(key, await self._personal.encode(note, SHOP)), event],
                 change=Change((customer,), after={"note": note.number}),
             )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Annotated, Final, NamedTuple
 
@@ -14,6 +14,7 @@ from aiohttp.hdrs import AUTHORIZATION
 from msgspec import Meta, Struct
 
 import kvstore
+from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event, EventId
 from services.shared.events.log import Batch, EventLog
 from services.shared.events.subscriptions import (
@@ -32,9 +33,9 @@ from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
-from services.shared.web.endpoints import Access, Call, EventStream, Query, delete, get, patch, post
+from services.shared.web.endpoints import Access, Api, Call, EventStream, Query, delete, get, patch, post
 from services.shared.web.paging import Limit, Page, PageQuery
-from services.shared.web.streams import Streams, event_frame
+from services.shared.web.streams import Frames, Streams, event_frame
 from services.shared.web.tokens import Role, Tokens
 
 _PAGE: Final = 100
@@ -46,6 +47,15 @@ _READING: Final = (
 )  # fmt: skip
 _reader_get: Final = partial(get, reads_token=False, checks_token=True)
 _COMMAND: Final = {"access": Access.ADMIN, "idempotent": True}
+
+
+def add_event_endpoints(
+    api: Api, store: kvstore.Client, delivery: Delivery, types: Collection[str], tokens: Tokens, streams: Streams
+) -> None:
+    """Add the endpoints to the API of a service whose events have these `types`."""
+    subscriptions = Subscriptions(store, delivery, types)
+    api.add(EventEndpoints(store, delivery.events, subscriptions, tokens, streams), tag="Events")
+    api.add(SubscriptionEndpoints(subscriptions), tag="Events")
 
 
 class StreamQuery(Query, frozen=True):
@@ -116,7 +126,7 @@ class EventEndpoints:
         frames = self._frames(after, wanted, reader.types)
         return await self._streams.serve(call.request, reader.name, frames, reader.may_go_on)
 
-    async def _frames(self, after: str, wanted: list[str], allowed: tuple[str, ...]) -> AsyncGenerator[bytes]:
+    async def _frames(self, after: str, wanted: list[str], allowed: tuple[str, ...]) -> Frames:
         while True:
             batch = await self._log.resume(self._store, after, _PAGE, wanted)
             after = batch.last.id if batch.last else after

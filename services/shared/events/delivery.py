@@ -100,7 +100,7 @@ class Delivery:
         after `timeout_s`, or if the store cannot tell."""
         key = SubscriberKeys(self._service, name).progress
         with contextlib.suppress(TimeoutError, kvstore.KvError):
-            async with asyncio.timeout(timeout_s), self._store.watch(key, from_revision=revision) as changes:
+            async with asyncio.timeout(timeout_s), self._store.watch(key) as changes:
                 while await self.acknowledged(name) < revision:
                     await anext(changes)
                 return True

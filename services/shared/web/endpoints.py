@@ -88,6 +88,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     - `problems`: the codes that the handler itself may raise.
     - `reads_token`: if it is false, an Authorization header is ignored. That is for requests such as a sign-in, where
       clients may still send an expired token.
+    - `checks_token`: the endpoint needs a bearer token that may be of another kind. The handler checks it.
     - `signed`: the request has a signature over its body instead of a token. The handler reads the body and checks the
       signature. Such requests have no rate limit, but each one that the handler refuses counts for its address.
     - `upload`: the body is a file, and not JSON. The handler's argument `body` gets its bytes.
@@ -99,6 +100,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     handler: Handler
     access: Access = Access.ANYONE
     reads_token: bool = True
+    checks_token: bool = False
     signed: bool = False
     idempotent: bool = False
     condition: Condition = Condition.NONE

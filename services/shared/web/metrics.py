@@ -41,18 +41,18 @@ class Metrics:
     """The metrics of one application. `registry` may also hold metrics of the process itself."""
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
-        self._registry = registry or CollectorRegistry()
+        self.registry = registry or CollectorRegistry()
         self._seconds = Histogram(
             "http_request_seconds",
             "Time from a request's headers to its answer.",
             ("method", "path", "status"),
-            registry=self._registry,
+            registry=self.registry,
             buckets=_BOUNDS_S,
         )
         self._in_flight = Gauge(
             "http_requests_in_flight",
             "Requests in flight.",
-            registry=self._registry,
+            registry=self.registry,
             multiprocess_mode="livesum",
         )
         self._running = 0
@@ -99,4 +99,4 @@ class Metrics:
             together = CollectorRegistry()
             MultiProcessCollector(together)  # type: ignore[no-untyped-call]
             return generate_latest(together)
-        return generate_latest(self._registry)
+        return generate_latest(self.registry)

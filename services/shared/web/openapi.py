@@ -179,7 +179,7 @@ def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
 
 
 def _security(declared: Endpoint) -> list[dict[str, list[str]]]:
-    if declared.access is not Access.ANYONE:
+    if declared.access is not Access.ANYONE or declared.checks_token:
         return [{"token": []}]
     return [{}, {"token": []}] if declared.reads_token else []
 

@@ -15,6 +15,7 @@ webhook asks for an attempt now, though the same work may be due later anyway. I
 and is dropped if that fails. It has a key without a time, so all webhooks for it share one job.
 
 **Queues.** Each service has its own queue. Only its own workers read it, and no other service can write a job into it.
+Jobs that must not hold up the others have a named `queue` with workers of its own: `{service}/job-{queue}/…`.
 
 **Doing a job**
 1. The worker creates the claim. The transaction compares that there is no claim, and that the job has not changed. Its
@@ -91,10 +92,11 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     code: str = ""
     traceparent: str = ""
     once: bool = False
+    queue: str = ""
 
     @property
     def key(self) -> bytes:
-        return job_key(self.service, self.kind, self.subject, self.due_ms)
+        return job_key(self.service, self.kind, self.subject, self.due_ms, self.queue)
 
 
 class ParkedJob(Struct, frozen=True, tag_field="v", tag=1):
@@ -150,9 +152,9 @@ decode_parked = msgspec.json.Decoder(ParkedJob).decode
 _encode = msgspec.json.Encoder().encode
 
 
-def jobs_of(service: Service) -> bytes:
+def jobs_of(service: Service, queue: str = "") -> bytes:
     """Return the prefix of the keys of a service's queue."""
-    return service.prefix + b"job/"
+    return service.prefix + (b"job-%b/" % queue.encode() if queue else b"job/")
 
 
 def claims_of(service: Service) -> bytes:
@@ -163,13 +165,13 @@ def parked_of(service: Service) -> bytes:
     return service.prefix + b"parked/"
 
 
-def job_at(service: Service, key: bytes) -> Job | None:
+def job_at(service: Service, key: bytes, queue: str = "") -> Job | None:
     """Return a job with the fields that its key tells, or None if this is not the key of a job."""
-    match = _AFTER_QUEUE.match(key, len(jobs_of(service)))
+    match = _AFTER_QUEUE.match(key, len(jobs_of(service, queue)))
     if match is None:
         return None
     due_ms = int(match[1])
-    return Job(service, match[2].decode(), match[3].decode(), due_ms, due_ms)
+    return Job(service, match[2].decode(), match[3].decode(), due_ms, due_ms, queue=queue)
 
 
 def read_job(record: kvstore.Record) -> Job | None:
@@ -194,8 +196,8 @@ def read_parked(service: Service, record: kvstore.Record) -> ParkedJob:
         )
 
 
-def job_key(service: Service, kind: str, subject: str, due_ms: int) -> bytes:
-    return b"%bjob/%016d/%b" % (service.prefix, due_ms, _name(kind, subject))
+def job_key(service: Service, kind: str, subject: str, due_ms: int, queue: str = "") -> bytes:
+    return b"%b%016d/%b" % (jobs_of(service, queue), due_ms, _name(kind, subject))
 
 
 def put(
@@ -206,6 +208,7 @@ def put(
     due_ms: int | None = None,
     traceparent: str | None = None,
     once: bool = False,
+    queue: str = "",
     **arguments: Any,
 ) -> kvstore.Put:
     """Return the write of a new job, for the transaction that makes the job necessary.
@@ -215,7 +218,7 @@ def put(
     now = now_ms()
     trace = tracing.traceparent() if traceparent is None else traceparent
     due = 0 if once else now if due_ms is None else due_ms
-    return _put(Job(service, kind, subject, due, now, arguments, traceparent=trace, once=once))
+    return _put(Job(service, kind, subject, due, now, arguments, traceparent=trace, once=once, queue=queue))
 
 
 def cancel(service: Service, kind: str, subject: str, due_ms: int) -> kvstore.Delete:

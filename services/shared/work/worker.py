@@ -66,6 +66,7 @@ class Worker:
         service: Service,
         handlers: Mapping[str, Handler],
         *,
+        queue: str = "",
         lease_s: float = LEASE_S,
         chance: random.Random | None = None,
         also_parked: AlsoParked | None = None,
@@ -75,7 +76,8 @@ class Worker:
         self._store = store
         self._handlers = handlers
         self._service = service
-        self._jobs = jobs_of(service)
+        self._queue = queue
+        self._jobs = jobs_of(service, queue)
         self._lease_s = lease_s
         self._also_parked = also_parked
         self._chance = chance or random.Random()  # noqa: S311  # for pauses
@@ -152,7 +154,7 @@ class Worker:
         end = kvstore.prefix_end(self._jobs)
         following = await self._store.range(b"%b%016d0" % (self._jobs, now), end, limit=1)
         if following.records:
-            coming = job_at(self._service, following.records[0].key)
+            coming = job_at(self._service, following.records[0].key, self._queue)
             if coming is not None:
                 return min(POLL_EVERY_S, max(0.0, (coming.due_ms - now_ms()) / 1000))
         return POLL_EVERY_S
@@ -161,7 +163,7 @@ class Worker:
         """Return the job of a record. If it cannot be read, park it and return None, so that it is not read again."""
         job = read_job(record)
         if job is None:
-            named = job_at(self._service, record.key)
+            named = job_at(self._service, record.key, self._queue)
             # Only a person can have written a key that does not name a job. Such a record stays, and is logged each
             # time.
             parked = named is not None and await self._park_unread(record, named)

@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 import kvstore
+from services.contracts import events
 from services.contracts.addresses import checked_address
 from services.orders.catalogue.api import product_of
 from services.orders.catalogue.catalogue import adjustment_operations
@@ -45,7 +46,8 @@ from services.users.address_list import new_address
 from services.users.audit_log import OPERATOR, Action
 from services.users.email_index import email_key, find_account
 from services.users.passwords import Passwords, check_length, check_password
-from services.users.records import NOBODY, User, address_key, user_key
+from services.users.public_events import of_address
+from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
 # A product takes some 20 operations and compares, and an account with three addresses takes 18. A transaction may have
 # 1,024.
@@ -152,6 +154,7 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
                 address = new_address(address_ids.next(), checked_address(wanted), now)
                 value = await personal_data(store, Service.USERS).encode(address, account.id)
                 operations.append(kvstore.Put(address_key(account.id, address.id), value))
+                operations.append(EVENTS.append(of_address(events.ADDRESS_ADDED, account.id, address.id)))
                 details = {"address": str(address.id)}
                 operations += await audit.puts(Action.ADDRESS_ADDED, OPERATOR, account.id, details)
         if missing and not (await store.txn(compares, operations)).succeeded:

@@ -34,6 +34,8 @@ class Shelf:
                     number = self.number(key) + delta
                     assert least is None or number >= least, f"{key.decode()} would be {number}"
                     new = b"%d" % number
+                case kvstore.Append(prefix=prefix, value=value):
+                    key, new = kvstore.append_key(prefix, self.revision + 1), value
                 case _:
                     raise AssertionError(f"no such operation here: {operation}")
             assert key not in written, f"{key!r} is written twice"

@@ -15,13 +15,14 @@ from aiohttp.test_utils import make_mocked_request
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders import event_stream
-from services.orders.event_stream import STREAMS_EACH_MAX, EventFeed
+from services.orders.event_stream import EventFeed
+from services.orders.event_stream import EventFeed
 from services.orders.order.records import Order
-from services.shared.web import ended_sessions, in_flight
+from services.shared.web import ended_sessions, in_flight, streams
 from services.shared.web.answers import NOTES, Notes
 from services.shared.web.in_flight import STATE, State
 from services.shared.web.streams import HEARTBEAT_S
+from services.shared.web.streams import HEARTBEAT_S, STREAMS_EACH_MAX, Streams
 from services.shared.web.tokens import Caller, Role, Tokens
 from services.users.signing_keys import SigningKeys
 from tests.cluster.harness import until
@@ -56,7 +57,8 @@ async def test_a_client_that_leaves_before_its_stream_begins_causes_no_error(
     request = make_mocked_request("GET", "/")
     request[NOTES] = Notes("1")
     order = Order(1, "", 7, OrderState.CONFIRMED, "EUR", (), 0, 0)
-    response = await EventFeed(store, Tokens(SigningKeys(store))).stream(request, Caller(7, Role.CUSTOMER), order)
+    feed = EventFeed(store, Tokens(SigningKeys(store)), Streams())
+    response = await feed.stream(request, Caller(7, Role.CUSTOMER), order)
     assert not response.prepared
 
 
@@ -98,7 +100,7 @@ async def test_streams_have_their_own_limit_for_each_caller(paid: PaidShop, monk
 async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     """This must also be true before the service has noticed the closed stream. Otherwise a client that follows one
     order after the other would be refused meanwhile."""
-    monkeypatch.setattr(event_stream, "POLL_EVERY_S", 6.0)
+    monkeypatch.setattr(streams, "POLL_EVERY_S", 6.0)
     order, orders = await paid.placed(), paid.shop.orders
     # Run the service like a real process. Unlike that, aiohttp's test server cancels the handler
     # when its client leaves.

@@ -11,10 +11,10 @@ from aiohttp.test_utils import make_mocked_request
 from structlog.testing import capture_logs
 
 import kvstore
-from services.orders import event_stream
 from services.orders.event_stream import EventFeed
 from services.shared.problems import Problem
 from services.shared.web import connections, in_flight, runner
+from services.shared.web import connections, in_flight, runner, streams
 from services.shared.web.slow_clients import SlowClients
 from services.shared.web.tokens import Caller, Role, Tokens
 from services.users.signing_keys import SigningKeys
@@ -126,9 +126,9 @@ async def test_the_longest_waiting_client_is_given_up_first() -> None:
 
 
 async def test_streams_leave_connections_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_stream, "connections_max", lambda: 1)
+    monkeypatch.setattr(streams, "connections_max", lambda: 1)
     async with kvstore.connect("127.0.0.1:1") as store:
-        feed = EventFeed(store, Tokens(SigningKeys(store)))
+        feed = EventFeed(store, Tokens(SigningKeys(store)), streams.Streams())
         with pytest.raises(Problem) as caught:
             await feed.stream(make_mocked_request("GET", "/"), Caller(7, Role.CUSTOMER), 1)
     assert caught.value.code == "overloaded"
