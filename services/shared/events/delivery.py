@@ -232,8 +232,8 @@ class Delivery:
     # --- deleting -----------------------------------------------------------------------------------------------------
 
     async def sweep(self) -> None:
-        """Delete old events, also from the lists of those given up. What a configured subscriber still needs stays,
-        also if this process was started without it."""
+        """Delete old events, also from the lists of those given up. Keep the events that a configured subscriber
+        still needs, also if this process was started without it."""
         prefix = progresses_of(self._service)
         cursors = dict.fromkeys(self._configured, "")
         async for record in self._store.scan(prefix=prefix):

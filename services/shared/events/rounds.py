@@ -192,7 +192,7 @@ class SubscriptionRound:
         return {subject for subject, records in zip(subjects, held, strict=True) if records}
 
     async def _send_lines(self, lines: Iterator[_Line], ends_s: float) -> None:
-        """Take lines, and send their events. Those that are delivered or given up leave their line."""
+        """Take lines, and send their events. An event that is delivered or given up leaves its line."""
         for line in lines:
             while line.events and not line.has_failed and time.monotonic() < ends_s:
                 first = line.events[0]

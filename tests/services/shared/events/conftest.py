@@ -1,0 +1,105 @@
+"""An order service whose delivery has a clock of the test, and a receiver of its webhooks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field
+from ipaddress import ip_network
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse, web
+from aiohttp.test_utils import RawTestServer
+
+import kvstore
+from services.orders.order.public_events import EVENT_LOG
+from services.shared.events import delivery
+from services.shared.events.delivery import Delivery
+from services.shared.events.records import SubscriberKeys, decode_progress
+from services.shared.store.owners import Service
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import Clock, Person, Shop
+
+Answering = Callable[[web.BaseRequest, dict[str, Any]], Awaitable[web.StreamResponse]]
+
+
+@dataclass
+class Receiver:
+    """`tried` has the headers and the body of each request, and `got` the numbers of the events that it has
+    acknowledged. It answers 500 to the numbers in `refused`."""
+
+    url: str = ""
+    tried: list[tuple[dict[str, str], bytes]] = field(default_factory=list)
+    got: list[int] = field(default_factory=list)
+    refused: set[int] = field(default_factory=set)
+    answering: Answering | None = None
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        self.tried.append((dict(request.headers), await request.read()))
+        event = await request.json()
+        if self.answering is not None:
+            return await self.answering(request, event)
+        if event["data"]["n"] in self.refused:
+            return web.Response(status=500)
+        self.got.append(event["data"]["n"])
+        return web.Response(status=204)
+
+
+@dataclass
+class Publisher:
+    shop: Shop
+    admin: Person
+    delivery: Delivery
+    clock: Clock
+
+    async def emit(self, *events: tuple[int, int], type_: str = "order.confirmed") -> int:
+        """Write events in one transaction: for each, the id of an order and a number. Return the revision."""
+        append = EVENT_LOG.append(*((type_, f"orders/{order}", {"n": n}) for order, n in events))
+        return (await self.shop.store.txn(success=[append])).revision
+
+    async def ask(self, method: str, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
+        return await self.shop.orders.request(method, f"/v1/subscriptions{path}", json=body, headers=self.admin.once())
+
+    async def did(self, method: str, path: str, body: dict[str, Any] | None = None) -> Any:
+        answer = await self.ask(method, path, body)
+        assert answer.status < 300, await answer.text()
+        return await answer.json()
+
+    async def subscribe(self, **fields: Any) -> Any:
+        return await self.did("POST", "", {"name": "Books", **fields})
+
+    async def settled(self, name: int | str) -> None:
+        """Wait until a subscriber has had its turn for all events, and nothing is due."""
+
+        async def is_so() -> bool:
+            record = await self.shop.store.get(SubscriberKeys(Service.ORDERS, name).progress)
+            assert record is not None
+            progress = decode_progress(record.value)
+            is_due = 0 < progress.retry_ms <= self.clock.now_ms()
+            return not is_due and not (await EVENT_LOG.read(self.shop.store, progress.cursor, 1)).events
+
+        await until(is_so, PATIENCE_S, "the end of the rounds", poll_s=0.01)
+
+
+@pytest.fixture
+async def receiver() -> AsyncIterator[Receiver]:
+    made = Receiver()
+    async with RawTestServer(made.handle) as server:
+        made.url = str(server.make_url("/hook"))
+        yield made
+
+
+@pytest.fixture
+async def publisher(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Publisher]:
+    clock, made = Clock(), []
+    clock.stop()
+
+    def with_clock(own: kvstore.Client, *_: object, **__: object) -> Delivery:
+        made.append(Delivery(own, EVENT_LOG, (), [ip_network("127.0.0.1")], clock.now_ms))
+        return made[0]
+
+    monkeypatch.setattr("services.orders.app.Delivery", with_clock)
+    monkeypatch.setattr(delivery, "POLL_EVERY_S", 0.03)  # nothing else tells it that the clock has jumped
+    async with Shop(store, with_users=False) as shop:
+        yield Publisher(shop, await shop.admin(), made[0], clock)

@@ -1,0 +1,241 @@
+"""Webhooks: their order, their retries, and receivers that mean harm."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from ipaddress import ip_address, ip_network
+from typing import Any
+
+import pytest
+from aiohttp import web
+from prometheus_client import CollectorRegistry
+from standardwebhooks import Webhook, WebhookVerificationError
+from yarl import URL
+
+import kvstore
+from services.orders.order.public_events import EVENT_LOG
+from services.shared.events import delivery, rounds, sending
+from services.shared.events.delivery import Delivery, Subscriber
+from services.shared.events.envelope import Event
+from services.shared.events.log import KEPT_S
+from services.shared.events.rounds import RETRIES_S
+from services.shared.events.sending import is_allowed, send, webhook_session, why_refused
+from services.shared.events.signatures import new_secret
+from services.shared.web.app import METRICS
+from tests.cluster import harness
+from tests.patience import PATIENCE_S, until
+from tests.services.helpers.shop import problem
+from tests.services.shared.events.conftest import Publisher, Receiver
+
+EVENT = Event("1.0", "1", "/orders", "order.placed", "orders/1", "", "1", {"n": 1})
+
+
+async def test_a_library_of_others_verifies_webhooks_also_while_the_secret_is_replaced(
+    publisher: Publisher, receiver: Receiver
+) -> None:
+    await publisher.emit((1, 0))  # before the subscription
+    old = await publisher.subscribe(url=receiver.url, types=["order.*"])
+    new = await publisher.did("POST", f"/{old['id']}/rotate", {"overlap_s": 60})
+    await publisher.emit((1, 1), type_="stock.changed")
+    await publisher.emit((1, 2))
+    await publisher.settled(old["id"])
+    publisher.clock.ahead_s = 60
+    await publisher.emit((1, 3))
+    await publisher.settled(old["id"])
+    assert receiver.got == [2, 3]
+    (headers, body), (later_headers, later) = receiver.tried
+    assert headers["Content-Type"] == "application/cloudevents+json"
+    for made in (old, new):
+        assert Webhook(made["secret"]).verify(body, headers)["id"] == headers["webhook-id"]
+    Webhook(new["secret"]).verify(later, later_headers)
+    with pytest.raises(WebhookVerificationError):
+        Webhook(old["secret"]).verify(later, later_headers)
+    stored = b"".join([record.value async for record in publisher.shop.store.scan(prefix=b"")])
+    assert not any(made[name].encode() in stored for made in (old, new) for name in ("secret", "token"))
+
+
+async def test_a_refused_event_holds_only_its_subject_until_it_is_given_up_and_can_be_replayed(
+    publisher: Publisher, receiver: Receiver
+) -> None:
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    receiver.refused = {2}
+    await publisher.emit((1, 1), (1, 2), (1, 3), (2, 4))
+    await publisher.settled(number)
+    await publisher.emit((1, 5), (2, 6))
+    publisher.clock.ahead_s = RETRIES_S - 1
+    await publisher.settled(number)
+    assert sorted(receiver.got) == [1, 4, 6]
+    shown = await publisher.did("GET", f"/{number}")
+    assert shown["failure"] == "http_500"
+    assert shown["lag_s"] > RETRIES_S - 2 * PATIENCE_S
+    assert (await publisher.did("GET", f"/{number}/given-up"))["data"] == []
+
+    publisher.clock.ahead_s = RETRIES_S + 3600
+    await publisher.settled(number)
+    assert receiver.got[3:] == [3, 5]
+    [given_up] = (await publisher.did("GET", f"/{number}/given-up"))["data"]
+    assert (given_up["event"]["data"], given_up["failure"]) == ({"n": 2}, "http_500")
+    assert (await publisher.did("GET", f"/{number}"))["lag_s"] == 0
+
+    receiver.refused.clear()
+    await publisher.did("POST", f"/{number}/given-up/{given_up['event']['id']}/replay")
+    await publisher.settled(number)
+    assert receiver.got[5:] == [2]
+    await problem(await publisher.ask("POST", f"/{number}/given-up/{given_up['event']['id']}/replay"), 404, "not_found")
+    await publisher.did("POST", f"/{number}/replay", {"after": given_up["event"]["id"]})
+    await publisher.settled(number)
+    assert sorted(receiver.got[6:]) == [3, 4, 5, 6]
+    assert not (await publisher.shop.store.range(prefix=b"orders/event-")).records
+
+
+async def test_after_an_outage_each_subject_gets_all_its_events_once_and_in_order(
+    publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(rounds, "_EVENTS_MAX", 10)
+    monkeypatch.setattr(rounds, "_SUBJECTS_MAX", 5)
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    receiver.refused = set(range(60))
+    await publisher.emit(*((n % 7, n) for n in range(60)))
+    await publisher.settled(number)
+    assert len(receiver.tried) == 7
+    receiver.refused.clear()
+    publisher.clock.ahead_s = 1
+    await publisher.emit(*((n % 7, n) for n in range(60, 90)))
+    await publisher.settled(number)
+    for subject in range(7):
+        assert [n for n in receiver.got if n % 7 == subject] == list(range(subject, 90, 7))
+
+
+async def test_a_slow_receiver_loses_nothing_when_rounds_end_early(
+    publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ticks = iter(range(10**6))
+    monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests in a round
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    await publisher.emit(*((n % 5, n) for n in range(20)))
+    await publisher.settled(number)
+    for subject in range(5):
+        assert [n for n in receiver.got if n % 5 == subject] == list(range(subject, 20, 5))
+
+
+async def test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured(
+    monkeypatch: pytest.MonkeyPatch, publisher: Publisher, receiver: Receiver
+) -> None:
+    monkeypatch.setattr(delivery, "MEASURE_EVERY_S", 0.02)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        dead = (await publisher.subscribe(url=f"http://127.0.0.1:{silent.getsockname()[1]}/"))["id"]
+        alive = (await publisher.subscribe(url=receiver.url))["id"]
+        await publisher.emit(*((n, n) for n in range(40)))
+        await publisher.settled(alive)
+        assert len(receiver.got) == 40
+        publisher.clock.ahead_s = 3600
+        metric = publisher.shop.orders.app[METRICS].registry.get_sample_value
+        await until(lambda: (metric("webhook_lag_seconds", {"subscriber": str(dead)}) or 0) > 3000)
+        await until(lambda: metric("webhooks_total", {"subscriber": str(alive), "outcome": "delivered"}) == 40)
+
+
+async def test_nothing_is_left_of_a_deleted_subscription(publisher: Publisher, receiver: Receiver) -> None:
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    receiver.refused = {1}
+    await publisher.emit((1, 1))
+    await publisher.settled(number)
+    await publisher.did("DELETE", f"/{number}")
+
+    async def is_gone() -> bool:
+        return not (await publisher.shop.store.range(b"orders/event-", b"orders/events/")).records
+
+    await harness.until(is_gone, PATIENCE_S, "the end of its records", poll_s=0.01)
+
+
+async def test_answers_that_are_endless_slow_or_redirects(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def endless(request: web.BaseRequest, _: Any) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        with contextlib.suppress(ConnectionError):
+            while True:
+                await response.write(bytes(65536))
+                await asyncio.sleep(0)
+        return response
+
+    async def redirect(*_: Any) -> web.StreamResponse:
+        return web.Response(status=307, headers={"Location": receiver.url})
+
+    async with webhook_session([ip_network("127.0.0.0/8")]) as session:
+        for receiver.answering, failure in ((endless, ""), (redirect, "http_307")):
+            assert (await send(session, receiver.url, [new_secret()], EVENT, {})).failure == failure
+        assert len(receiver.tried) == 2
+        monkeypatch.setattr(sending, "TIMEOUT_S", 0.02)
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
+            assert (await send(session, url, [new_secret()], EVENT, {})).failure == "timeout"
+        assert (await send(session, url, [new_secret()], EVENT, {})).failure in ("unreachable", "timeout")
+
+
+async def test_no_spelling_of_an_internal_address_is_reached(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts = ("127.0.0.1", "127.1", "2130706433", "0x7f.1", "0177.0.0.1", "0", "localhost", "[::ffff:127.0.0.1]")
+    for host in (*hosts, "[::1]", "169.254.169.254", "LOCALHOST.", "user@example.com", "", "[", "a..b"):
+        assert why_refused(f"https://{host}/", ()), host
+    assert why_refused("http://example.com/", ())
+    assert not why_refused("https://turns.example.com/", ())  # its name server will say 127.0.0.1
+    ask = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, *rest: ask(host.replace("turns.example.com", "0"), *rest))
+    async with webhook_session(()) as session:
+        for host in (*hosts, "turns.example.com"):
+            sent = await send(session, f"http://{host}:{URL(receiver.url).port}/", [new_secret()], EVENT, {})
+            assert sent.failure in ("internal_address", "unreachable"), host
+        assert sent.failure == "internal_address"
+    assert not receiver.tried
+    internal = "10.0.0.1 100.100.100.200 224.0.0.1 :: ::127.0.0.1 fd00:ec2::254 fe80::1 fec0::1 ff0e::1 2002:7f00:1::"
+    assert not any(is_allowed(ip_address(one), ()) for one in (*internal.split(), "64:ff9b::10.0.0.1"))
+    assert all(is_allowed(ip_address(one), ()) for one in ("93.184.216.34", "2606:2800::1", "64:ff9b::93.184.216.34"))
+
+
+@contextlib.asynccontextmanager
+async def running(made: Delivery) -> AsyncIterator[Delivery]:
+    task = asyncio.create_task(made.run(CollectorRegistry()))
+    try:
+        yield made
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def test_a_configured_subscriber_loses_nothing_and_can_ask_for_events_again(
+    store: kvstore.Client, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "_PAUSE_S", 0.01)
+    secret, ahead_ms = new_secret(), 2 * KEPT_S * 1000
+    subscriber = Subscriber(name="other", url=receiver.url, secrets=lambda: [secret], types=("a.b",))
+    made = Delivery(store, EVENT_LOG, [subscriber], clock_ms=lambda: delivery.now_ms() + ahead_ms)
+
+    async def emit(n: int, type_: str = "a.b") -> int:
+        return (await store.txn(success=[EVENT_LOG.append((type_, f"things/{n}", {"n": n}))])).revision
+
+    first, second, _, last = [await emit(1), await emit(2), await emit(3, "a.c"), await emit(4)]
+    receiver.refused = {2}
+    async with running(made):
+        await until(lambda: len(receiver.tried) >= 4)
+        assert (receiver.got, await made.acknowledged("other")) == ([1], second - 1)
+        assert not await made.wait_acknowledged("other", second, 0.01)
+        await Delivery(store, EVENT_LOG, clock_ms=made.clock_ms).sweep()
+        assert [event.data["n"] for event in (await EVENT_LOG.read(store, "", 9)).events] == [2, 3, 4]
+        receiver.refused.clear()
+        assert await made.wait_acknowledged("other", last, PATIENCE_S)
+        await made.rewind("other", second)
+        assert await made.wait_acknowledged("other", last, PATIENCE_S)
+        assert receiver.got == [1, 2, 4, 4]
+
+        async def restored(request: web.BaseRequest, _: Any) -> web.StreamResponse:
+            receiver.answering = None
+            assert request.headers["Webhook-After"] == str(last)
+            return web.Response(status=409, headers={"Webhook-Rewind": str(first)})
+
+        receiver.answering = restored
+        assert await made.wait_acknowledged("other", await emit(5), PATIENCE_S)
+        assert receiver.got[4:] == [2, 4, 5]
