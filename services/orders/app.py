@@ -34,24 +34,18 @@ from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
 from services.shared.customer_keys import beside, keep_unlocked, keys_checked
+from services.shared.events.api import add_event_endpoints
+from services.shared.events.delivery import Delivery
+from services.shared.events.sending import Networks
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
-from services.shared.web.app import new_app
+from services.shared.web.app import METRICS, new_app
 from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.logs import AccessLog
 from services.shared.web.public_keys import FetchedKeys
-from services.shared.events.api import add_event_endpoints
-from services.shared.events.delivery import Delivery
-from services.shared.events.sending import Networks
-from services.shared.store.idempotency import Idempotency
-from services.shared.store.owners import Service
-from services.shared.web.app import METRICS, new_app
-from services.shared.web.endpoints import Api
-from services.shared.web.limits import Allowance, Limit
-from services.shared.web.logs import AccessLog
 from services.shared.web.streams import Streams
 from services.shared.web.tokens import Tokens
 from services.shared.work.api import WorkEndpoints

@@ -19,17 +19,12 @@ from services.shared.customer_keys import beside, keys_checked
 from services.shared.events.api import add_event_endpoints
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
-from services.shared.web.app import new_app
+from services.shared.web.app import METRICS, new_app
 from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
-from services.shared.web.app import METRICS, new_app
-from services.shared.web.endpoints import Api
-from services.shared.web.limits import Limit
-from services.shared.web.logs import AccessLog
 from services.shared.web.streams import Streams
-from services.shared.web.tokens import Tokens
 from services.shared.work.api import WorkEndpoints
 from services.shared.work.worker import PAUSE_S, Worker
 from services.users.api_account import AccountApi, MyAccountApi

@@ -11,8 +11,8 @@ A *subscriber* has a name: the id of a subscription, or a word such as `orders` 
 | `event-retry/{name}/{due}/{subject}` | nothing: the held events of this subject are tried at that time |
 | `event-given-up/{name}/{sequence}` | `Undelivered` |
 
-The first two sort directly before the log, `events/`. So one watch can cover all three. A transaction that writes one of
-the last four also writes the subscriber's `Progress`, and compares its revision.
+The first two sort directly before the log, `events/`. So one watch can cover all three. A transaction that writes one
+of the last four also writes the subscriber's `Progress`, and compares its revision.
 """
 
 from __future__ import annotations

@@ -16,12 +16,10 @@ from aiohttp.test_utils import make_mocked_request
 import kvstore
 from services.contracts.states import OrderState
 from services.orders.event_stream import EventFeed
-from services.orders.event_stream import EventFeed
 from services.orders.order.records import Order
 from services.shared.web import ended_sessions, in_flight, streams
 from services.shared.web.answers import NOTES, Notes
 from services.shared.web.in_flight import STATE, State
-from services.shared.web.streams import HEARTBEAT_S
 from services.shared.web.streams import HEARTBEAT_S, STREAMS_EACH_MAX, Streams
 from services.shared.web.tokens import Caller, Role, Tokens
 from services.users.signing_keys import SigningKeys

@@ -13,7 +13,6 @@ from structlog.testing import capture_logs
 import kvstore
 from services.orders.event_stream import EventFeed
 from services.shared.problems import Problem
-from services.shared.web import connections, in_flight, runner
 from services.shared.web import connections, in_flight, runner, streams
 from services.shared.web.slow_clients import SlowClients
 from services.shared.web.tokens import Caller, Role, Tokens
