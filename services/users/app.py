@@ -61,7 +61,7 @@ def create_app(
     api.add(AdminApi(service), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
-    add_event_endpoints(api, store, service.delivery, USER_TYPES, tokens, Streams())
+    add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
     app = new_app(store, api, access_log)
 
     async def passwords_of(_: web.Application) -> AsyncIterator[None]:

@@ -29,9 +29,10 @@ from services.shared.events.records import (
     QUEUE,
     Progress,
     SubscriberKeys,
+    Subscription,
     below,
     decode_progress,
-    decode_subscription,
+    outline_subscription,
     progresses_of,
     subscriptions_of,
 )
@@ -42,7 +43,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_keys, revision_of
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
-from services.shared.work.worker import PAUSE_S, POLL_EVERY_S, Worker
+from services.shared.work.worker import PAUSE_S, POLL_EVERY_S, Handler, Worker
 
 _GATHER_S: Final = 0.02  # between two polls, so that a busy shop has large rounds and not many
 MEASURE_EVERY_S: Final = 15.0  # as often as Prometheus asks
@@ -150,7 +151,8 @@ class Delivery:
             await self._is_needed.wait()
             group.create_task(_repeat(partial(self._measure, lag, sent, set()), MEASURE_EVERY_S))
             async with webhook_session(self.allowed) as guarded, webhook_session(EVERYWHERE) as trusting:
-                handlers = {DELIVER_JOB: partial(self._deliver, guarded, trusting, sent), FORGET_JOB: self._forget}
+                deliver = partial(self._deliver, guarded, trusting, sent)
+                handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_JOB: self._forget}
                 await _repeat(Worker(self._store, self._service, handlers, queue=QUEUE).run, PAUSE_S)
 
     async def _start_rounds(self) -> None:
@@ -158,7 +160,7 @@ class Delivery:
         subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
         queue = jobs.jobs_of(self._service, QUEUE)
         found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
-        subscribed = (decode_subscription(record.value) for record in found.ranges[0].records)
+        subscribed = (outline_subscription(record.value) for record in found.ranges[0].records)
         self._names = [*self._configured, *(str(one.id) for one in subscribed if one.url)]
         known = {record.key: record for one in found.ranges[1:3] for record in one.records}
         if self._names or found.ranges[2].records:
@@ -197,11 +199,11 @@ class Delivery:
         subscribed, stored = await read_keys(self._store, (keys.subscription, keys.progress))
         progress = _progress_in(stored)
         outcome: Outcome
-        if subscribed is not None and (subscription := decode_subscription(subscribed.value)).url:
-            sealed = [subscription.secret]
+        if subscribed is not None:
+            subscription = await personal_data(self._store, self._service).decode(Subscription, subscribed.value)
+            secrets = [subscription.secret]
             if self.clock_ms() < subscription.old_until_ms:
-                sealed.append(subscription.old_secret)
-            secrets = [await personal_data(self._store, self._service).open_text(one) for one in sealed]
+                secrets.append(subscription.old_secret)
             post = partial(send, guarded, subscription.url, secrets)
             one_round = SubscriptionRound(self._store, keys, progress, post, self.clock_ms)
             outcome = await one_round.run(self.events, subscription.types)

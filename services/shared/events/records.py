@@ -27,6 +27,7 @@ from services.shared.events.envelope import Event
 from services.shared.events.log import moment_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
+from services.shared.store.sealing import Personal, outline
 
 QUEUE: Final = "events"
 DELIVER_JOB: Final = "deliver"
@@ -42,9 +43,9 @@ class Subscription(Struct, frozen=True, tag_field="v", tag=1):
     url: str
     types: tuple[str, ...]
     created_ms: int
-    secret: str
+    secret: Personal[str]
     token_hash: str
-    old_secret: str = ""
+    old_secret: Personal[str] = ""
     old_token_hash: str = ""
     old_until_ms: int = 0
 
@@ -78,9 +79,13 @@ class Undelivered(Struct, frozen=True, tag_field="v", tag=1):
     failure: str = ""
 
 
-decode_subscription: Final = msgspec.json.Decoder(Subscription).decode
 decode_progress: Final = msgspec.json.Decoder(Progress).decode
 decode_undelivered: Final = msgspec.json.Decoder(Undelivered).decode
+
+
+def outline_subscription(value: bytes) -> Subscription:
+    """Return a stored subscription without its secrets."""
+    return outline(Subscription, value)
 
 
 def subscriptions_of(service: Service) -> bytes:

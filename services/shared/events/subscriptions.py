@@ -32,8 +32,8 @@ from services.shared.events.records import (
     Undelivered,
     below,
     decode_progress,
-    decode_subscription,
     decode_undelivered,
+    outline_subscription,
     subscriptions_of,
 )
 from services.shared.events.sending import why_refused
@@ -139,6 +139,7 @@ class Subscriptions:
         self._delivery = delivery
         self._service = delivery.events.service
         self._filters = {*types, *(f"{one.partition('.')[0]}.*" for one in types)}
+        self._personal = personal_data(store, self._service)
         self._ids = Ids()
 
     async def of_token(self, token: str) -> Subscription | None:
@@ -147,7 +148,7 @@ class Subscriptions:
         record = await self._store.get(SubscriberKeys(self._service, number).subscription) if number else None
         if record is None:
             return None
-        found, given = decode_subscription(record.value), _hash(token)
+        found, given = outline_subscription(record.value), _hash(token)
         old = found.old_token_hash if self._delivery.clock_ms() < found.old_until_ms else ""
         return found if hmac.compare_digest(given, found.token_hash) or hmac.compare_digest(given, old) else None
 
@@ -164,7 +165,7 @@ class Subscriptions:
     async def page(self, query: PageQuery) -> Page[SubscriptionBody]:
         """Return a page of the subscriptions, the oldest first."""
         page = await page_of(self._store, subscriptions_of(self._service), query)
-        found = [decode_subscription(record.value) for record in page.data]
+        found = [outline_subscription(record.value) for record in page.data]
         progresses = await read_keys(self._store, (SubscriberKeys(self._service, one.id).progress for one in found))
         pairs = zip(found, progresses, strict=True)
         return page.showing([await self._body(one, decode_progress(its.value)) for one, its in pairs if its])
@@ -185,7 +186,7 @@ class Subscriptions:
             if len(found.records) >= SUBSCRIPTIONS_MAX:
                 raise Problem("too_many_subscriptions", f"There may be at most {SUBSCRIPTIONS_MAX}: delete one first")
             blank = Subscription(self._ids.next(), given.name, given.url or "", given.types, 0, "", "")
-            made, shown = await self._with_new_secrets(replace(blank, created_ms=self._delivery.clock_ms()))
+            made, shown = _with_new_secrets(replace(blank, created_ms=self._delivery.clock_ms()))
             keys = SubscriberKeys(self._service, made.id)
             has_room = kvstore.Compare(
                 every.start, kvstore.Target.COUNT, kvstore.Relation.LESS, SUBSCRIPTIONS_MAX, every.end
@@ -194,7 +195,7 @@ class Subscriptions:
             return Attempt(
                 Answer(201, shown, f"/v1/subscriptions/{made.id}", is_personal=True),
                 [has_room, kvstore.absent(keys.subscription)],
-                [kvstore.Put(keys.subscription, encode(made)), kvstore.Put(keys.progress, encode(progress))],
+                [await self._put(made), kvstore.Put(keys.progress, encode(progress))],
                 change=Change(after=_recorded(made)),
             )
 
@@ -208,7 +209,7 @@ class Subscriptions:
 
         async def attempt(stored: _Stored) -> Attempt:
             before, after = stored.subscription, replace(stored.subscription, **fields)
-            writes = [kvstore.Put(stored.keys.subscription, encode(after))]
+            writes = [await self._put(after)]
             if after.url and not before.url:
                 now = end_of_revision((await self._store.range(stored.keys.progress)).revision)
                 writes.append(kvstore.Put(stored.keys.progress, encode(Progress(now))))
@@ -227,8 +228,8 @@ class Subscriptions:
                 old = replace(old, old_secret=old.secret, old_token_hash=old.token_hash, old_until_ms=until_ms)
             else:
                 old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
-            new, shown = await self._with_new_secrets(old)
-            put, change = kvstore.Put(stored.keys.subscription, encode(new)), Change(after={"overlap_s": overlap_s})
+            new, shown = _with_new_secrets(old)
+            put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
             return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], [put], change=change)
 
         return await self._run(command, number, attempt)
@@ -299,7 +300,8 @@ class Subscriptions:
         if found is None or progress is None:
             raise Problem("not_found", "There is no such subscription")
         unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (found, progress))
-        return _Stored(decode_subscription(found.value), decode_progress(progress.value), keys, *unchanged)
+        subscription = await self._personal.decode(Subscription, found.value)
+        return _Stored(subscription, decode_progress(progress.value), keys, *unchanged)
 
     async def _body(
         self, stored: Subscription, progress: Progress, changed: Subscription | None = None
@@ -307,18 +309,22 @@ class Subscriptions:
         lag_s = int(await self._delivery.lag_s(str(stored.id))) if stored.url else 0
         return body_of(SubscriptionBody, changed or stored, lag_s=lag_s, failure=progress.failure or None)
 
-    async def _with_new_secrets(self, subscription: Subscription) -> tuple[Subscription, bytes]:
-        """Return the subscription with a new token and a new secret, and the body that shows them."""
-        token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
-        sealed = await personal_data(self._store, self._service).seal_text(secret, SHOP)
-        shown = encode(SubscriptionSecretsBody(subscription.id, token, secret))
-        return replace(subscription, secret=sealed, token_hash=_hash(token)), shown
+    async def _put(self, subscription: Subscription) -> kvstore.Put:
+        key = SubscriberKeys(self._service, subscription.id).subscription
+        return kvstore.Put(key, await self._personal.encode(subscription, SHOP))
 
     def _check(self, given: SubscriptionInput | SubscriptionChange) -> None:
         if given.url is not UNSET and (why := why_refused(given.url, self._delivery.allowed)):
             raise field_problem("/url", "invalid_value", why)
         if why := self.why_unknown(given.types or ()):
             raise field_problem("/types", "invalid_value", why)
+
+
+def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, bytes]:
+    """Return the subscription with a new token and a new secret, and the body that shows them."""
+    token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
+    shown = encode(SubscriptionSecretsBody(subscription.id, token, secret))
+    return replace(subscription, secret=secret, token_hash=_hash(token)), shown
 
 
 def _check_webhooks(subscription: Subscription) -> None:

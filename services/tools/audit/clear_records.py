@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import Struct
 
 from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
+from services.shared.events.records import Subscription, subscriptions_of
 from services.shared.store.audit_log import EntryOrigin, origins_of
 from services.shared.store.owners import Service
 from services.shared.store.sealing import is_clear
@@ -33,6 +34,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     ADDRESSES: ShipTo,
     NOTES: Note,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),
+    **dict.fromkeys(map(subscriptions_of, Service), Subscription),
 }
 _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 
