@@ -22,10 +22,11 @@ EventId = Annotated[
 ]
 
 
-class Event(Struct, frozen=True):
+class Event(Struct, frozen=True, omit_defaults=True):
     """Something that happened, as a CloudEvent. `source` is the service, and `subject` the thing: `orders/12`. `data`
     has ids and numbers, and no personal data. No two events of a source have the same `id`. If you compare `sequence`
-    as text, you get the order in which the events of a source happened."""
+    as text, you get the order in which the events of a source happened. If the cause of the event was traced,
+    `traceparent` has its trace (W3C)."""
 
     specversion: str
     id: str
@@ -35,6 +36,7 @@ class Event(Struct, frozen=True):
     time: Timestamp
     sequence: str
     data: dict[str, Any]
+    traceparent: str = ""
 
     @property
     def revision(self) -> int:

@@ -4,7 +4,7 @@
 
 | key, below the service's prefix | holds |
 |---|---|
-| `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append` |
+| `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append`; its trace |
 | `event-swept` | the id of the newest event that was deleted |
 
 The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the writer
@@ -27,6 +27,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
+from services.shared.web.tracing import recorded
 
 # Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
 KEPT_S: Final = 35 * 24 * 3600
@@ -35,7 +36,14 @@ _EVENTS_SCANNED_MAX: Final = 2000  # the same, if the records are those of large
 
 Happened = tuple[str, str, dict[str, Any]]  # type, subject, data
 
-_decode: Final = msgspec.json.Decoder(tuple[int, list[Happened]]).decode
+
+class _Stored(msgspec.Struct, array_like=True):
+    at_ms: int
+    events: list[Happened]
+    traceparent: str = ""
+
+
+_decode: Final = msgspec.json.Decoder(_Stored).decode
 
 
 class Batch(NamedTuple):
@@ -62,7 +70,8 @@ class EventLog:
 
     def append(self, *events: Happened) -> kvstore.Append:
         """Return the write of at most 1,000 events, for the transaction of their cause."""
-        return kvstore.Append(self.prefix, encode((now_ms(), events)))
+        trace = recorded()
+        return kvstore.Append(self.prefix, encode((now_ms(), events, trace) if trace else (now_ms(), events)))
 
     def emit(self, txn: kvstore.Transaction, type_: str, subject: str, data: dict[str, Any]) -> None:
         """Write an event within `txn`."""
@@ -70,11 +79,11 @@ class EventLog:
 
     def events_of(self, record: kvstore.Record) -> list[Event]:
         """Return the events in a record of the log."""
-        at_ms, stored = _decode(record.value)
+        at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
         place, source, time = record.key[len(self.prefix) :].decode(), f"/{self.service}", timestamp(at_ms)
         happened = (one for first in stored for one in (first, *self._implied(first)))
         return [
-            Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data)
+            Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data, trace)
             for n, (type_, subject, data) in enumerate(happened)
         ]
 

@@ -25,6 +25,7 @@ from yarl import URL
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
+from services.shared.web import tracing
 
 TIMEOUT_S: Final = 10.0  # a receiver should store the event and answer, and do its work afterwards
 _LOOKUPS_MAX: Final = 32  # aiohttp looks up each name once at a time, and there are fewer subscriptions than this
@@ -129,7 +130,18 @@ async def webhook_session(allowed: Networks) -> AsyncIterator[aiohttp.ClientSess
 async def send(
     session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, more: Mapping[str, str]
 ) -> Sent:
-    """Make one attempt to deliver an event. `more` are further headers."""
+    """Make one attempt to deliver an event. `more` are further headers. Its span is in the event's trace."""
+    parent = event.traceparent or tracing.traceparent()
+    with tracing.work(f"webhook {event.type}", "CLIENT", parent, {"cloudevents.event_id": event.id}) as span:
+        traced = more if span is None else {**more, tracing.HEADER: span.traceparent}
+        sent = await _post(session, url, secrets, event, traced)
+        tracing.note("webhook.outcome", sent.failure or "delivered", is_failure=bool(sent.failure))
+        return sent
+
+
+async def _post(
+    session: aiohttp.ClientSession, url: str, secrets: Sequence[str], event: Event, more: Mapping[str, str]
+) -> Sent:
     body = encode(event)
     headers = {"Content-Type": CONTENT_TYPE, **sign(secrets, event.id, body, time.time()), **more}
     try:

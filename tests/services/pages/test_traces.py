@@ -18,6 +18,9 @@ from aiohttp.test_utils import TestServer
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 import kvstore
+from services.orders.order.public_events import EVENT_LOG
+from services.shared.events.sending import EVERYWHERE, send, webhook_session
+from services.shared.events.signatures import new_secret
 from services.shared.web import tracing
 from tests.cluster.harness import ROOT, until
 from tests.patience import PATIENCE_S
@@ -102,6 +105,9 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
         await customer.waits_for("Paid €12.50", "#sums")
         await customer.open("/grace@example.com?q=Hopper")
         await collector.span("POST /v1/webhooks/{provider}")
+        [event, *_] = (await EVENT_LOG.read(store, "", 1, ["order.placed"])).events
+        async with webhook_session(EVERYWHERE) as session:  # any server will do as a receiver
+            await send(session, str(paid.psp.make_url("/v1/tokens?Hopper")), [new_secret()], event, {})
     await collector.all_arrived()
 
     sale = await collector.span("POST /checkout")
@@ -109,6 +115,7 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
     placed = "POST /checkout > POST > POST /v1/orders"
     charged = "POST /v1/orders/{id}/payments > job payment > provider authorise > POST /v1/charges"
     assert {f"{placed} > kvstore Txn", f"POST /checkout > POST > {charged}", f"{placed} > {charged}"} <= paths
+    assert f"{placed} > webhook order.placed > POST /v1/tokens" in paths
     assert all(path.startswith("POST /checkout") for path in paths), "every span has its parent"
     assert {span.trace_id for span in collector.spans if span.name == "POST /v1/charges"} == {sale.trace_id}
     assert any(path.endswith("POST /v1/charges > POST > POST /v1/webhooks/{provider}") for path in paths)
