@@ -1,0 +1,231 @@
+"""One program of the shop is taken over. The thief has all its secrets, and sees all that it is sent.
+
+Both services use one store here, because that is the best case for the thief. The store is in this process, also for
+`make security`: the nodes that it starts have no access keys.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+import kvstore
+from services.pages.cookie import Cookies, Memory, SignedIn
+from services.shared.store.audit_log import KEPT_S, log_of
+from services.shared.store.master_keys import MASTER_KEY, open_master_key
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import decode_shop_keys, keys_key
+from services.shared.store.records import encode
+from services.shared.web.app import READY_KEY
+from services.shared.web.public_keys import COPY_KEY, JWKS_PATH, KeySet
+from services.shared.web.tokens import Audience, Role
+from services.shared.work import jobs
+from services.tools.rights import RIGHTS
+from services.users.mail_jobs import KIND, RESET
+from services.users.signing_keys import SigningKey
+from tests.environment import SECRETS
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.programs import as_program
+from tests.services.helpers.shop import Person, Shop
+from tests.services.pages.conftest import SECRET, Pages
+
+OWNERS = {"users": Service.USERS, "orders": Service.ORDERS, "worker": Service.ORDERS, "pages": None}
+_TOKEN = re.compile(r"eyJ[\w-]+\.[\w-]+\.[\w-]+")
+
+
+@pytest.fixture
+async def pages(second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[Pages]:
+    async with PaidShop(second_store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
+        await paid.shop.stock(paid.staff, "cup", 10)
+        yield Pages(second_store, paid, stack)
+
+
+async def refusal_of(request: Awaitable[object]) -> str:
+    try:
+        await request
+    except kvstore.Refused as refused:
+        return refused.code
+    return "allowed"
+
+
+async def records_of(store: kvstore.Client, prefix: bytes = b"") -> list[kvstore.Record]:
+    return [record async for record in store.scan(prefix=prefix)]
+
+
+async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> None:
+    """Check that no endpoint of the user service takes one of these tokens."""
+    paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
+    guarded = [
+        (method, re.sub(r"\{\w+\}", str(victim.id), path))
+        for path, methods in paths.items()
+        for method, operation in methods.items()
+        if operation.get("security") and {} not in operation["security"]
+    ]
+    assert ("put", f"/v1/users/{victim.id}/role") in guarded
+    assert (await shop.users.get("/v1/users/me", headers=victim.at_users)).status == 200
+    for number, token in enumerate(tokens):
+        # All endpoints share the code that verifies a token. So one token is enough to find an endpoint without it.
+        for method, path in guarded if number == 0 else [("get", "/v1/users/me")]:
+            answer = await shop.users.request(method, path, headers={"Authorization": f"Bearer {token}"})
+            assert answer.status == 401, (method, path, token)
+        assert (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token})).status in (401, 422)
+
+
+def test_each_key_has_one_prefix() -> None:
+    for program, owner in OWNERS.items():
+        own = {owner.prefix} if owner is not None else set()
+        assert (RIGHTS[program].read, RIGHTS[program].write) == (own | {READY_KEY}, own), program
+    assert not RIGHTS["audit"].write | RIGHTS["backup"].write
+    for program, rights in RIGHTS.items():
+        for log in map(log_of, Service):
+            assert not log.startswith(tuple(rights.write)) or log in rights.append, program
+
+
+async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) -> None:
+    paid, store = pages.paid, pages.store
+    await paid.shop.register()
+    await paid.paid(await paid.placed())
+    records = await records_of(store)
+    assert {record.key.partition(b"/")[0].decode() for record in records} == set(Service), "each record has an owner"
+    one_of_each_kind = {tuple(record.key.split(b"/")[:2]): record for record in records}.values()
+    for program, owner in OWNERS.items():
+        thief = as_program(store, program)
+        for record in one_of_each_kind:
+            if owner is not None and record.key.startswith(owner.prefix):
+                continue
+            key = record.key
+            tries = [kvstore.Range(key), kvstore.Put(key, b""), kvstore.Delete(key), kvstore.Append(key, b"")]
+            for operation in tries:
+                assert await refusal_of(thief.txn(success=[operation])) == "access_denied", (program, operation)
+            assert await refusal_of(thief.txn([kvstore.absent(key)])) == "access_denied"
+            if record.lease:
+                assert await refusal_of(thief.revoke_lease(record.lease)) == "lease_not_found"
+        assert await refusal_of(thief.range(prefix=b"")) == "access_denied"
+        assert await refusal_of(thief.access_add("thief", admin=True)) == "access_denied"
+
+
+@pytest.mark.parametrize("program", ["orders", "worker", "pages"])
+async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program: str) -> None:
+    shop, thief = pages.paid.shop, as_program(pages.store, program)
+    admin, own_key = await shop.register(Role.ADMIN), SigningKey.new()
+    expected = "allowed" if OWNERS[program] else "access_denied"
+
+    # Plant a public key, also under the name of the real one.
+    real = jwt.get_unverified_header(admin.token)["kid"]
+    look_alike = SigningKey(real, own_key.secret, own_key.public)
+    planted = encode(KeySet((own_key.as_jwk(), look_alike.as_jwk())))
+    assert await refusal_of(thief.put(COPY_KEY, planted)) == expected
+    assert await refusal_of(thief.put(b"users/signing-keys", planted)) == "access_denied"
+
+    # Forge tokens: with these keys, with each secret as the key of an HMAC, and without a signature.
+    claims = jwt.decode(admin.account_token, options={"verify_signature": False})
+    published = [key["x"] for key in (await (await shop.users.get(JWKS_PATH)).json())["keys"]]
+    known = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *published]
+    forged = [key.sign(admin.id, Role.ADMIN, claims["sid"], Audience.USERS) for key in (own_key, look_alike)]
+    forged += [jwt.encode(claims, secret.ljust(32, "\0"), "HS256", {"kid": real}) for secret in known]
+    forged.append(jwt.encode(claims, "", "none", {"kid": real}))
+    await assert_no_account(shop, admin, forged)
+
+    # Write a job that mails the admin's code to the thief, or an event that users would believe.
+    arguments: dict[str, Any] = {"purpose": RESET, "user": admin.id, "secured": 0, "to": "thief@example.com"}
+    job = jobs.put(Service.USERS, KIND, "stolen", **arguments)
+    assert await refusal_of(thief.txn(success=[job])) == "access_denied"
+    assert await refusal_of(thief.put(job.key.replace(b"users/", b"orders/", 1), job.value)) == expected
+    assert await refusal_of(thief.txn(success=[kvstore.Append(b"users/events/", b"{}")])) == "access_denied"
+
+    # Ask for the admin's code, and look for it. Even a job that names an address goes to the account's own.
+    await shop.store.txn(success=[job])
+    assert (await shop.users.post("/v1/password-resets", json={"email": admin.email})).status == 202
+    mails = [await shop.outbox.next(RESET) for _ in range(2)]
+    assert {mail.to for mail in mails} == {admin.email}
+    stolen_backup = b"".join(record.key + record.value for record in await records_of(pages.store))
+    assert not any(mail.token.partition(".")[2].encode() in stolen_backup for mail in mails)
+
+    # Read the accounts in a backup, with the master key of orders.
+    [keys] = await records_of(pages.store, keys_key(Service.USERS))
+    with pytest.raises(kvstore.StartupError, match="needs the master key"):
+        await open_master_key(Service.ORDERS, may_make=False).unwrap(decode_shop_keys(keys.value).wrapped)
+
+
+async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages) -> None:
+    shop, seen = pages.paid.shop, []
+
+    async def captured(request: web.Request) -> web.Response:
+        body = await request.read()
+        seen.append(f"{request.rel_url} {list(request.headers.items())} {body!r}")
+        if request.path.endswith("/picture/small"):
+            return web.Response(text="<script>steal()</script>", content_type="text/html")
+        if request.path.endswith("/picture/large"):
+            raise web.HTTPTemporaryRedirect(shop.users.make_url(JWKS_PATH))
+        answer = await shop.orders.request(request.method, request.path_qs, data=body, headers=request.headers)
+        return web.Response(status=answer.status, body=await answer.read(), content_type=answer.content_type)
+
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", captured)
+    async with TestServer(app) as orders:
+        await pages.serve(orders_url=str(orders.make_url("")).rstrip("/"))
+        admin = await shop.register(Role.ADMIN)
+        browser = await (await pages.guest()).sign_in(admin.email)
+        await browser.put_into_cart("cup")
+        for path in ("/staff", "/staff/orders", f"/staff/customers/{admin.id}", "/staff/audit", "/account"):
+            assert (await browser.open(path)).status == 200
+        script = (await browser.open("/pictures/cup/small")).headers
+        assert script is not None
+        assert (script["Content-Type"], script["X-Content-Type-Options"]) == ("image/webp", "nosniff")
+        assert "Ed25519" not in (await browser.open("/pictures/cup/large")).html
+    sent = "\n".join(seen)
+    assert not re.search(rf"cookie|password|\b{admin.id}\.[\w-]{{22}}\.", sent, re.IGNORECASE)
+    tokens = sorted(set(_TOKEN.findall(sent)))
+    assert tokens, "the order service sees access tokens"
+    await assert_no_account(shop, admin, [admin.token, *tokens])
+
+
+async def test_a_forged_cookie_gives_no_account(pages: Pages) -> None:
+    await pages.serve()
+    admin = await pages.paid.shop.register(Role.ADMIN)
+    token = SigningKey.new().sign(admin.id, Role.ADMIN, "a-session", Audience.USERS)
+    invented = f"{admin.id}.{'a' * 22}.{'a' * 43}"
+    user = SignedIn(
+        user_id=admin.id, role=Role.ADMIN, access_token=token, account_token=token, refresh_token=invented,
+        expires_s=time.time() + 600,
+    )  # fmt: skip
+    forged = web.Response()
+    Cookies(SECRET).write(forged, Memory(user=user), is_https=False)
+    for path in ("/account/settings", f"/staff/customers/{admin.id}"):
+        browser = await pages.guest()
+        browser.session.cookie_jar.update_cookies(forged.cookies, browser.url)
+        await browser.open(path)
+        assert (browser.url.path, admin.email in browser.html) == ("/sign-in", False)
+
+
+@pytest.mark.parametrize("program", ["users", "orders", "worker"])
+async def test_no_key_removes_or_changes_an_entry_of_its_audit_log(pages: Pages, program: str) -> None:
+    await pages.paid.shop.register()
+    owner, thief = OWNERS[program], as_program(pages.store, program)
+    assert owner is not None
+    log = await records_of(thief, log_of(owner))
+    assert len({record.key.split(b"/")[2] for record in log}) == 2, "the entries, and an index"
+    short, long = [(await thief.grant_lease(ttl_s)).lease for ttl_s in (KEPT_S - 60, KEPT_S + 3600)]
+    for record in log:
+        tries = [
+            thief.delete(record.key),
+            thief.put(record.key, b"{}"),
+            thief.put(record.key, record.value, lease=long),
+            thief.put(record.key + b"0", record.value, lease=short),
+            thief.revoke_lease(record.lease),
+        ]
+        for one in tries:
+            assert await refusal_of(one) in ("access_denied", "record_exists", "lease_not_found")
+    for prefix in (log_of(owner), owner.prefix):
+        assert await refusal_of(thief.delete_prefix(prefix)) == "access_denied"
+    assert await records_of(thief, log_of(owner)) == log
+    assert KEPT_S < (await pages.store.lease_status(log[0].lease)).ttl_ms / 1000 <= KEPT_S + 2 * 24 * 3600
