@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
@@ -76,7 +78,7 @@ def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, s
     assert packages - {""} <= set(layers), f"these packages have no layer yet: {sorted(packages - set(layers))}"
     for name, path in known.items():
         package = name.split(".")[1] if "." in name else ""
-        for module in imported(path, known):
+        for module in imported(path, known, with_types=root == "services"):
             target = module.removeprefix(root).removeprefix(".")
             allowed = {target, target.split(".")[0]} & (layers.get(package, set()) | {package})
             assert allowed, f"{name_of(path)} imports {module}, which is not below {package or root}"
@@ -107,6 +109,29 @@ def test_no_modules_import_each_other_in_a_circle(root: str) -> None:
         TopologicalSorter(needs).prepare()
     except CycleError as error:
         pytest.fail(f"these modules import each other in a circle: {' -> '.join(reversed(error.args[1]))}")
+
+
+@pytest.mark.parametrize("service", ["users", "orders", "pages"])
+def test_a_service_loads_no_other_one(service: str) -> None:
+    """The test of the layers reads all import statements. This one runs the command and loads each module. It also
+    looks for the name of another service in a text, by which code could import it later."""
+    own = [name for name in modules(f"services/{service}") if not name.endswith("__main__")]
+    others = tuple(f"services.{name}" for name in ("users", "orders", "pages", "tools") if name != service)
+    program = f"""
+import contextlib, importlib, runpy, sys
+for module, arguments in (("services.{service}", []), ("services", ["{service}"])):
+    sys.argv[1:] = [*arguments, "--help"]
+    with contextlib.suppress(SystemExit):
+        runpy.run_module(module, run_name="__main__")
+for name in {own}:
+    importlib.import_module(name)
+print([name for name in sys.modules if name.startswith({others})])
+"""
+    said = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert (said.count("Usage:"), said.splitlines()[-1]) == (2, "[]")
+    for path in sources(f"services/{service}", "services/shared", "services/contracts"):
+        assert "an import that only running it tells" not in imports(path), name_of(path)
+        assert not any(f'"{other}' in path.read_text() for other in others), name_of(path)
 
 
 def test_services_and_examples_use_only_the_public_face_of_kvstore() -> None:

@@ -200,10 +200,13 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "false-payment": ("services/orders/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
     # a program
     "foreign-records": (
-        "services/tools/test_access_keys.py::test_no_program_can_use_what_it_does_not_need",
         "kvstore/state/test_rights.py",
         "kvstore/server/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
         "kvstore/state/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
+    ),
+    "taken-over": (
+        "services/test_taken_over.py",
+        "services/shared/store/test_audit_log.py::test_nothing_that_a_stolen_key_writes_hides_an_entry",
     ),
     "rewritten-log": ("kvstore/state/test_append.py",),
     "foreign-leases": (

@@ -5,7 +5,8 @@ Rules for the order service (`FetchedKeys`)
 1. It fetches the keys in the background, every `FETCH_EVERY_S`. The user service publishes a key a day before it signs
    with it. So no request has to wait for the user service.
 2. It keeps a copy in its own store. So it can start while the user service is down. A copy from a backup is not used,
-   because it may have a key that was stolen and dropped since.
+   because it may have a key that was stolen and dropped since. The copy has a MAC, made with a key that workers do not
+   have. So a worker that was taken over cannot plant a key.
 3. A token with an unknown key waits for the next fetch: after a theft, a new key signs at once. Fetches are at least
    `FETCH_PAUSE_S` apart, and at most `WAITING_MAX` requests wait. So forged tokens cannot overload either service.
 4. A token is refused only by a list that is newer than the token. If there is no such list, the answer is 503.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import hmac
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -28,6 +30,8 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.shared.problems import Problem
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, record_of, revision_of
 
 ALGORITHM: Final = "EdDSA"
@@ -57,6 +61,10 @@ class KeySet(Struct, frozen=True):
     """All keys that may have signed a valid token, and the one that will sign next."""
 
     keys: tuple[PublicKey, ...]
+
+
+class _Copy(KeySet, frozen=True):
+    mac: str = ""
 
 
 class PublicKeys(ABC):
@@ -129,7 +137,8 @@ class PublicKeys(ABC):
 
 
 class FetchedKeys(PublicKeys):
-    """The keys that the user service at `users_url` publishes. If that is empty, only the store's copy is used."""
+    """The keys that the user service at `users_url` publishes. If that is empty, only the store's copy is used, and
+    it needs no MAC. That is for tests and benchmarks."""
 
     def __init__(self, store: kvstore.Client, users_url: str, clock_s: Callable[[], float] = time.monotonic) -> None:
         super().__init__(store, clock_s)
@@ -173,7 +182,8 @@ class FetchedKeys(PublicKeys):
             return False
         self._take(fetched)
         if fetched != copy:  # if another process has written meanwhile, its keys may be newer
-            await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, encode(fetched))])
+            value = encode(_Copy(fetched.keys, await self._mac_of(fetched)))
+            await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, value)])
         return True
 
     async def _read_copy(self) -> tuple[KeySet | None, int]:
@@ -182,11 +192,21 @@ class FetchedKeys(PublicKeys):
         record = record_of(found)
         if record is None or found.is_from_backup(record):
             return None, revision_of(record)
-        copy = msgspec.json.decode(record.value, type=KeySet)
+        try:
+            stored = msgspec.json.decode(record.value, type=_Copy)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            stored = _Copy(())
+        copy = KeySet(stored.keys)
+        if self._url and not hmac.compare_digest(stored.mac.encode(), (await self._mac_of(copy)).encode()):
+            log.error("the store's copy of the public keys is not from this service, and is not used")
+            return None, record.mod_revision
         if record.mod_revision > self._copy_revision:
             self._copy_revision = record.mod_revision
             self._take(copy)
         return copy, record.mod_revision
+
+    async def _mac_of(self, keys: KeySet) -> str:
+        return await personal_data(self.store, Service.ORDERS).pseudonym(f"public keys {encode(keys).decode()}")
 
     async def _fetch(self) -> KeySet | None:
         """Return the keys of the user service, or None if it does not give them. Logs the first failure of a row."""

@@ -38,7 +38,7 @@ def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch)
     """When one piece too many left the stock, this was once reported as a flaky test, after minutes."""
     take = Draft.take_from_stock
     monkeypatch.setattr(Draft, "take_from_stock", lambda draft, sku, quantity: take(draft, sku, quantity + 1))
-    with pytest.raises(AssertionError, match=r"^stock/\w+/(allocated|reserved) would be -\d"):
+    with pytest.raises(AssertionError, match=r"^orders/stock/\w+/(allocated|reserved) would be -\d"):
         run_rules()
 
 

@@ -191,7 +191,7 @@ async def test_the_auditor_finds_nothing_after_a_race(
             assert report.checked["jobs parked"] == 0
             states = Counter[str]()
             async for record in store.scan(prefix=b"orders/order-state/", keys_only=True):
-                states[record.key.split(b"/")[1].decode()] += 1
+                states[record.key.split(b"/")[2].decode()] += 1
             assert not states["pending_payment"], (
                 states
             )  # if a refund failed, staff must look at an order that is `cancelling`

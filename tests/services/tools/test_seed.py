@@ -51,7 +51,7 @@ async def check_stock(store: kvstore.Client) -> None:
             levels[adjustment.sku] += adjustment.delta
             assert adjustment.reason
     held = [record async for record in store.scan(prefix=b"orders/stock/") if record.key.endswith(b"/on_hand")]
-    assert {record.key.split(b"/")[1].decode(): int(record.value) for record in held} == levels
+    assert {record.key.split(b"/")[2].decode(): int(record.value) for record in held} == levels
 
 
 # --- the generated data -----------------------------------------------------------------------------------------------

@@ -197,7 +197,7 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
     failed, changed = page["data"]
     assert (failed["action"], failed["actor"], failed["subject"]) == ("sign_in_failed", None, None)
     assert "nobody@example.com" not in str(page)
-    del changed["id"], changed["at"]
+    del changed["id"], changed["at"], changed["cursor"]
     assert changed == {
         "action": "role_changed", "actor": admin.id, "subject": ada.id, "address": "203.0.113.7",
         "user_agent": "Browser", "request_id": "trace-0123", "details": {"from": "customer", "to": "staff"},

@@ -115,7 +115,7 @@ async def test_only_one_of_many_simultaneous_registrations_gets_the_email(shop: 
 async def test_bad_registrations(shop: Shop, change: dict[str, Any], pointer: str) -> None:
     found = await problem(await shop.users.post("/v1/users", json={**ADA, **change}), 422, "invalid_body")
     assert [error["pointer"] for error in found["errors"]] == [pointer]
-    assert (await shop.store.range(prefix=b"user")).records == ()
+    assert (await shop.store.range(prefix=b"users/user")).records == ()
 
 
 @pytest.mark.parametrize(

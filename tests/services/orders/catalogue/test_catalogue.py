@@ -98,13 +98,13 @@ async def test_bad_products(shop: Shop, change: dict[str, Any], pointer: str) ->
     answer = await shop.orders.put("/v1/products/cup", json={**CUP, **change}, headers=staff.headers)
     found = await problem(answer, 422, "invalid_body")
     assert [error["pointer"] for error in found["errors"]] == [pointer]
-    assert (await shop.store.range(prefix=b"product")).records == ()
+    assert (await shop.store.range(prefix=b"orders/product")).records == ()
 
 
 async def test_indexes_change_with_their_product(shop: Shop) -> None:
     staff = await shop.staff()
     await put(shop, staff, "cup-1", name="Blue cup", category="kitchen")
-    assert [record.key for record in (await shop.store.range(prefix=b"product-")).records] == [
+    assert [record.key for record in (await shop.store.range(prefix=b"orders/product-")).records] == [
         b"orders/product-category/kitchen/cup-1",
         b"orders/product-word/1/cup-1",
         b"orders/product-word/blue/cup-1",
@@ -112,7 +112,7 @@ async def test_indexes_change_with_their_product(shop: Shop) -> None:
     ]
     assert [record.key for record in (await shop.store.range(prefix=SKUS)).records] == [b"orders/sku/cup-1/cup-1"]
     await put(shop, staff, "cup-1", name="Red cup", category="table")
-    assert [record.key for record in (await shop.store.range(prefix=b"product-")).records] == [
+    assert [record.key for record in (await shop.store.range(prefix=b"orders/product-")).records] == [
         b"orders/product-category/table/cup-1",
         b"orders/product-word/1/cup-1",
         b"orders/product-word/cup/cup-1",

@@ -31,8 +31,8 @@ ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "city": "London", "count
 async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
     """Return the entries of both services that a query finds, the oldest first, without the looks at the log."""
     entries = []
-    for service in (shop.users, shop.orders):
-        answer = await service.get("/v1/audit", params={"limit": 100, **query}, headers=admin.headers)
+    for service, headers in ((shop.users, admin.at_users), (shop.orders, admin.headers)):
+        answer = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
         assert answer.status == 200, await answer.text()
         entries += [entry for entry in (await answer.json())["data"] if entry["action"] != "read_audit"]
     return sorted(entries, key=lambda entry: after_cursor(entry["cursor"]), reverse=True)
