@@ -96,22 +96,31 @@ def sandbox_psp(**options: Any) -> None:
     "program. The file is made if it is missing. A URL names it: kvstore://host:port?secret_file=FILE",
 )  # fmt: skip
 @click.option("--drop-old", is_flag=True, help="Take away the rights that only older versions needed.")
-def access(endpoints: str, programs: tuple[str, ...], directory: Path | None, drop_old: bool) -> None:
+@click.option(
+    "--service", type=click.Choice(["users", "orders"]),
+    help="This cluster is only for one service. Make the keys of the programs that use it.",
+)  # fmt: skip
+def access(
+    endpoints: str, programs: tuple[str, ...], service: str | None, directory: Path | None, drop_old: bool
+) -> None:
     """Give each program an access key for its own records.
 
     \b
-      python -m services access                users, orders, worker, pages, audit, backup
-      python -m services access seed           only in a shop for tests
+      python -m services access                    users, orders, worker, pages, audit, backup
+      python -m services access seed               only in a shop for tests
+      python -m services access --service users    if users has this cluster for itself
 
     It needs the URL of an admin key. Run it again at the beginning of each upgrade: then the keys also get the rights
     that the new version needs. At the end, run it with --drop-old.
     """
     from services.tools.access_keys import give_access
-    from services.tools.rights import RIGHTS
+    from services.tools.rights import PROGRAMS, RIGHTS
 
     unknown = sorted(set(programs) - set(RIGHTS))
     if unknown:
         raise click.UsageError(f"there is no program {unknown[0]}; choose from {', '.join(RIGHTS)}")
+    if service is not None:
+        programs = tuple(dict.fromkeys((*PROGRAMS[Service(service)], *programs)))
     for line in uvloop.run(give_access(endpoints, programs, directory, drops_old=drop_old)):
         print_done(line)
 

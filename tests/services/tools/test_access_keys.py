@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 import kvstore
 from services.shared.local_shop import FIRST
 from services.shared.private_files import ACCESS, ADMIN, access_key
 from services.tools.access_keys import give_access
+from services.tools.command import access
 from services.users.command import rotate_master_key
 from tests.kvstore.server.test_access import ALL, SECRET, code_of, served
 
@@ -66,3 +69,11 @@ async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:
         with pytest.raises(kvstore.StartupError, match="kvstore access remove worker"):
             await give_access(url, ["worker"], tmp_path / "elsewhere")
         assert await give_access(url, ["worker"], tmp_path / "here") == ["worker  has its rights"]
+
+
+async def test_the_cluster_of_one_service_has_no_key_of_the_other(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        arguments = ["--service", "users", "--endpoints", f"kvstore://ops:{SECRET}@{cluster.address}"]
+        result = await asyncio.to_thread(CliRunner().invoke, access, arguments)
+        assert result.exit_code == 0, result.output
+        assert {key.name for key in await ops.access_list()} == {"ops", "users", "pages", "audit", "backup"}
