@@ -16,7 +16,6 @@ from cachetools import TTLCache
 
 from services.contracts.users import SessionBody
 from services.pages.backend import Refusal, Service
-from services.shared.store.owners import Service
 from services.shared.web.tokens import TOKEN_TTL_S
 
 _RENEWALS_MAX: Final = 4096  # some 10 MB. A renewal stays only if its page did not wait for it

@@ -20,7 +20,6 @@ from services.pages.cookie import Memory, SignedIn
 from services.pages.reader import Reader
 from services.pages.renewals import Renewals
 from services.shared.private_files import Renewed
-from services.shared.store.owners import Service
 from services.shared.web.answers import NOTES, REQUEST_ID_HEADER
 from services.shared.web.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.web.client_addresses import client_address, user_agent

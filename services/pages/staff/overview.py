@@ -14,7 +14,6 @@ from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.visit import Visit
 from services.pages.wording import N_, WORK_LISTS
-from services.shared.store.owners import Service
 from services.shared.web import paging
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 

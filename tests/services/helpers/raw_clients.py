@@ -15,7 +15,6 @@ from msgspec import Meta, Struct
 import kvstore
 from services.shared.store import owners
 from services.shared.store.idempotency import Idempotency
-from services.shared.store.owners import Service
 from services.shared.web.answers import json_response
 from services.shared.web.app import new_app
 from services.shared.web.bodies import RequestBody
