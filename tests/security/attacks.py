@@ -107,7 +107,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "other-users": ("kvstore/system/test_private.py", "kvstore/cli/test_certs.py::test_nobody_else_can_read_a_key"),
     "forged-token": (
         "services/shared/web/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
-        "services/shared/web/test_tokens.py::test_a_key_signs_tokens_for_a_day",
+        "services/shared/web/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",
         "services/shared/web/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
     ),
     "stored-secrets": (

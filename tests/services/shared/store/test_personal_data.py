@@ -39,7 +39,8 @@ from services.users.erased_list import ErasedList
 from services.users.passwords import Passwords
 from services.users.records import user_key
 from services.users.service import Settings, UserService
-from tests.cluster.harness import ClusterProcesses
+from tests.cluster.harness import ClusterProcesses, until
+from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD, Shop, compare_erased, problem
 from tests.services.users.test_erasure import HERE, HOME, erase, everything, someone_with_everything
 
@@ -190,6 +191,21 @@ async def test_after_a_restore_the_old_master_key_can_be_deleted(
             await running.unlock()
             path.write_text(needed)
             assert await PersonalData(restored, Service.USERS).decode(Note, note) == Note(1, "for Ada")
+
+
+async def test_after_a_restore_the_order_service_unlocks_its_own_keys(store: kvstore.Client, tmp_path: Path) -> None:
+    """Otherwise it could never get a new master key."""
+    await personal_data(store, Service.ORDERS).poll()
+    file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
+    await store.backup(file)
+    assert await asyncio.to_thread(run, ["restore", file, "--data-dir", directory]) == 0
+    async with kvstore.open_embedded(directory) as restored, Shop(restored, with_users=False):
+
+        async def is_unlocked() -> bool:
+            found = await restored.range(keys_key(Service.ORDERS))
+            return not found.is_from_backup(found.records[0])
+
+        await until(is_unlocked, PATIENCE_S, "the keys are written again", poll_s=0.01)
 
 
 async def test_a_new_master_key_is_not_made_while_customers_are_locked(
