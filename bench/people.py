@@ -15,7 +15,6 @@ from msgspec import Struct
 
 from services.shared.private_files import private
 from services.shared.store.ids import Ids, now_ms
-from services.shared.store.sessions import session_key
 from services.shared.web.tokens import Audience, Role
 from services.users.records import User
 from services.users.signing_keys import KeyRing
@@ -28,13 +27,11 @@ class Customer(Struct, frozen=True):
 
 
 class People(Struct, frozen=True):
-    """`staff_token` belongs to a member of staff, who puts the product on sale. `staff_session` is the key of their
-    session's record."""
+    """`staff_token` belongs to a member of staff, who puts the product on sale."""
 
     ring: KeyRing
     customers: tuple[Customer, ...]
     staff_token: str
-    staff_session: bytes
 
     def write(self, path: Path, audience: Audience) -> None:
         """Write one line for each customer, with id and token. wrk's script reads this file."""
@@ -57,4 +54,4 @@ def make(count: int) -> People:
         sign = partial(ring.current.sign, user.id, user.role, secrets.token_urlsafe(16))
         customers.append(Customer(user, sign(Audience.SERVICES), sign(Audience.USERS)))
     staff, session = ids.next(), secrets.token_urlsafe(16)
-    return People(ring, tuple(customers), ring.current.sign(staff, Role.STAFF, session), session_key(staff, session))
+    return People(ring, tuple(customers), ring.current.sign(staff, Role.STAFF, session))

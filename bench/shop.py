@@ -109,6 +109,5 @@ class Shop:
 def _records(people: People) -> Iterator[model.Mutation]:
     yield model.Put(SIGNING_KEYS, encode(people.ring))
     yield model.Put(COPY_KEY, encode(people.ring.public()))
-    yield model.Put(people.staff_session, b"{}")
     for customer in people.customers:
         yield model.Put(user_key(customer.user.id), encode(customer.user))

@@ -6,9 +6,12 @@ know.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
 
 from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT
+from services.shared.store.ids import ID_MAX, Id
 
 ACCOUNT_CREATED: Final = "account.created"
 ACCOUNT_UPDATED: Final = "account.updated"
@@ -20,10 +23,11 @@ ADDRESS_ADDED: Final = "address.added"
 ADDRESS_CHANGED: Final = "address.changed"
 ADDRESS_DELETED: Final = "address.deleted"
 SESSION_ENDED: Final = "session.ended"
+ALL_SESSIONS_ENDED: Final = "session.all_ended"
 
 USER_TYPES: Final = (
     ACCOUNT_CREATED, ACCOUNT_UPDATED, ACCOUNT_ERASED, ROLE_CHANGED, ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED, ADDRESS_ADDED,
-    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED,
+    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED, ALL_SESSIONS_ENDED,
 )  # fmt: skip
 
 ORDER_PLACED: Final = "order.placed"
@@ -45,6 +49,33 @@ ORDER_TYPES: Final = (
     PRODUCT_CREATED,
     PRODUCT_UPDATED,
 )
+
+INBOX_PATH: Final = "/v1/user-events"  # where the order service takes the events of the user service
+ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended`
+
+_Moment = Annotated[int, Meta(ge=0, le=ID_MAX)]  # milliseconds since 1970
+
+
+class SessionEnded(Struct, frozen=True):
+    """The data of `session.ended`. `session_id` is the claim `sid` of the session's tokens."""
+
+    user_id: Id
+    session_id: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]{1,64}\Z")]
+
+
+class AllSessionsEnded(Struct, frozen=True):
+    """The data of `session.all_ended`: the user service was restored. Refuse the tokens from before `ended_ms`."""
+
+    ended_ms: _Moment
+
+
+class AccountErased(Struct, frozen=True):
+    """The data of `account.erased`. From `tokens_gone_ms` on, no token of the account is valid. An unfinished order may
+    keep its delivery address until `addresses_until_ms`."""
+
+    user_id: Id
+    tokens_gone_ms: _Moment
+    addresses_until_ms: _Moment
 
 
 def account(user_id: int) -> str:

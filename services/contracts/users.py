@@ -23,6 +23,13 @@ class AccountForStaffBody(AccountBody, frozen=True):
     blocked_reason: str
 
 
+class ChangedAccountBody(AccountForStaffBody, frozen=True):
+    """An account whose sessions have ended. While `orders_acknowledged` is false, the order service may still accept
+    their access tokens, for ten minutes at most. To ask again, repeat the request."""
+
+    orders_acknowledged: bool
+
+
 class SessionBody(Struct, frozen=True):
     """Tokens of a session. Send `account_token` to the user service, and `access_token` to all other services.
     `expires_in` says for how many seconds these two are valid, `refresh_expires_in` for how many the refresh token.
@@ -62,12 +69,15 @@ class SessionList(Struct, frozen=True):
 
 class ErasureBody(Struct, frozen=True):
     """The account is erased. By `free_by` all copies of it are gone, also in backups. Only unfinished orders may keep a
-    delivery address for longer. By `orders_free_by` these addresses are gone as well."""
+    delivery address for longer. By `orders_free_by` these addresses are gone as well.
+
+    The erasure is complete only when `orders_acknowledged` is true: then the order service knows of it."""
 
     id: int
     erased_at: Timestamp
     free_by: Timestamp
     orders_free_by: Timestamp
+    orders_acknowledged: bool
 
 
 class AddressBody(PostalAddress, frozen=True):

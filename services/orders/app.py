@@ -7,6 +7,7 @@ If the path of a request names an unknown product, the answer is 404. If the bod
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -33,6 +34,7 @@ from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
+from services.orders.user_events import UserEventEndpoints
 from services.shared.customer_keys import beside, keep_unlocked, keys_checked
 from services.shared.events.api import add_event_endpoints
 from services.shared.events.delivery import Delivery
@@ -56,9 +58,11 @@ PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the
 class Settings(Struct, frozen=True, kw_only=True):
     """The settings of a deployment. Each process calls `provider` once, with its HTTP client. Without an `allowance`,
     customers may have any amount stored. Without a `users_url`, only the public keys in the store verify tokens.
+    `users_secrets` returns the secrets that sign the events of the user service.
     Subscriptions may have internal addresses only in `webhook_networks`."""
 
     users_url: str = ""
+    users_secrets: Callable[[], Sequence[str]] = tuple
     provider: OpenProvider = open_sandbox
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
@@ -97,6 +101,7 @@ def create_app(
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     webhooks = WebhookEndpoints(store, settings.provider)
     api.add(webhooks, tag="Webhooks")
+    api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(AuditEndpoints(store, Service.ORDERS, AuditLog(store, Service.ORDERS)), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")

@@ -90,16 +90,19 @@ def main(
       KVSTORE_CLUSTER_FILE         a file that keeps the id of that store
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
       ORDERS_KEY_SERVICE           module:function of a key management service, instead
+      USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets
       SANDBOX_PSP_API_KEY          for the sandbox provider. Default: a file in data/secrets
       SANDBOX_PSP_WEBHOOK_SECRETS  the same
     """
     from services.orders.app import Settings, create_app
     from services.orders.catalogue.limits import Limits
     from services.orders.payments.loading import load_provider
+    from services.shared.events.signatures import users_secrets
 
     limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
     settings = Settings(
         users_url=users_url,
+        users_secrets=users_secrets(),
         provider=load_provider(provider, psp_url),
         pay_within_s=pay_within_minutes * 60,
         limits=limits,

@@ -1,4 +1,5 @@
-"""Erasure: removes a person's data from the orders when their account is erased.
+"""Erasure: removes a person's data from the orders when their account is erased. The event of the user service starts
+this job (`user_events.py`).
 
 The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts.
 
@@ -17,7 +18,6 @@ from functools import partial
 from typing import Final
 
 import kvstore
-from services.contracts.jobs import FORGET_CUSTOMER
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.order.draft import Draft
@@ -29,6 +29,10 @@ from services.shared.store.owners import Service
 from services.shared.store.records import read_values
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
+
+# The subject of this job is the id of the user. An order that is still under way keeps its address until it ends, or
+# until the moment `by_ms` (an argument) at the latest.
+FORGET_CUSTOMER: Final = "forget-customer"
 
 # Each order or cart needs at most three deletes, so this is well within the 1,024 operations of a transaction. The
 # largest orders have some 60 KB, so a batch takes at most 6 MB of memory.

@@ -20,9 +20,8 @@ import structlog
 from msgspec import Struct
 
 import kvstore
-from services.contracts.jobs import FORGET_CUSTOMER
 from services.contracts.states import TAKEN, PaymentState, RefundState
-from services.orders.erasure import forget_customer
+from services.orders.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Draft
 from services.orders.order.order_store import OrderStore

@@ -90,6 +90,7 @@ PROBLEMS: dict[str, Kind] = {
     "not_paid": Kind(409, "The order is not paid"),
     "no_delivery_address": Kind(409, "The order has no delivery address"),
     "invalid_webhook": Kind(400, "The webhook is not valid"),
+    "events_missing": Kind(409, "Earlier events are missing"),
     # events
     "cursor_expired": Kind(410, "Events after your cursor are no longer kept"),
     "cursor_unknown": Kind(410, "The service does not have the event of your cursor"),

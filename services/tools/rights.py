@@ -46,22 +46,15 @@ class Rights(Struct, frozen=True):
         return {**prefixes, "retention_s": KEPT_S if self.append else 0}
 
 
-def _owner(*services: Service, read: Prefixes = frozenset(), write: Prefixes = frozenset()) -> Rights:
+def _owner(*services: Service) -> Rights:
     """Return the rights of a program that works with all records of these services."""
     own = {service.prefix for service in services}
-    return Rights(own | {READY_KEY} | read, own | write, {log_of(service) for service in services})
+    return Rights(own | {READY_KEY}, own, {log_of(service) for service in services})
 
-
-# What the order service still reads of the user service.
-_NOT_CUT_YET: Final = {
-    b"users/session/",  # coupling 2
-    b"users/ended-session/",  # coupling 3
-    b"users/erased-user/",  # coupling 5
-}
 
 RIGHTS: Final[dict[str, Rights]] = {
-    "users": _owner(Service.USERS, write={b"orders/job/"}),  # coupling 4
-    "orders": _owner(Service.ORDERS, read=_NOT_CUT_YET),
+    "users": _owner(Service.USERS),
+    "orders": _owner(Service.ORDERS),
     "worker": _owner(Service.ORDERS),
     "pages": Rights({READY_KEY}, frozenset()),
     "audit": Rights({service.prefix for service in Service}, frozenset()),

@@ -1,11 +1,11 @@
 """Administration: staff find other people's accounts; admins change roles and block accounts.
 
 An admin's account cannot be blocked or erased. Another admin has to take the role away first, and the last admin keeps
-it. So there is always an admin who can sign in. A new role or a block ends all sessions of the account. Within ten
-seconds, no service accepts an access token with the old role any more.
+it. So there is always an admin who can sign in. A new role or a block ends all sessions of the account. The order
+service learns of that by an event, and the answer says whether it has (`orders_service.py`).
 
-Each change takes effect only while the session of the admin lasts (`services/shared/store/sessions.py`). So an admin
-who has lost the role cannot make another one in these ten seconds.
+Each change takes effect only while the session of the admin lasts. So an admin who has lost the role cannot make
+another one with a token from before.
 
 Anybody can register with any email. So more rights go only to an account whose email is confirmed: the owner of the
 mailbox has set the password, and everybody else was signed out at that moment.
@@ -24,7 +24,6 @@ from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import read_keys, write
-from services.shared.store.sessions import check_session
 from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.web.tokens import Role
 from services.users.accounts import move_role
@@ -38,7 +37,7 @@ from services.users.records import (
     user_key,
     user_of_index,
 )
-from services.users.sessions import Sessions
+from services.users.sessions import Sessions, check_session
 
 # The roles, from the fewest rights to the most.
 _BY_RIGHTS: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)

@@ -77,6 +77,7 @@ class MyAccountApi:
         self._postal = service.postal
         self._log = service.log
         self._erasure = service.erasure
+        self._orders = service.orders
 
     @get("/v1/users/me", {200: AccountBody, 304: None}, access=Access.SIGNED_IN, problems=("not_found",))
     async def read_self(self, call: Call) -> web.Response:
@@ -164,9 +165,11 @@ class MyAccountApi:
 
         The account is erased at once, and within ten seconds its access tokens are refused. Orders stay, but no longer
         contain your name. An unfinished order keeps its delivery address until it has arrived or ended.
+
+        If the order service is away, `orders_acknowledged` is false. It is told as soon as it is back.
         """
         erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
-        return json_response(encode(body_of(ErasureBody, erased)))
+        return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
 
     @get("/v1/users/me/addresses", {200: Page[AddressBody]}, access=Access.SIGNED_IN)
     async def list_addresses(self, call: Call, query: PageQuery) -> web.Response:

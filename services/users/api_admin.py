@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from services.contracts.users import AccountForStaffBody
+from services.contracts.users import AccountForStaffBody, ChangedAccountBody, ErasureBody
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, delete, get, put
 from services.shared.web.etags import tagged_response
-from services.shared.web.paging import Page
+from services.shared.web.paging import Page, PageQuery
 from services.users.administration import UsersQuery
 from services.users.bodies import BlockInput, EndedBody, RoleInput
 from services.users.credentials import no_account
@@ -23,6 +23,7 @@ class AdminApi:
         self._accounts = service.accounts
         self._administration = service.administration
         self._audit = service.audit
+        self._orders = service.orders
 
     @get("/v1/users", {200: Page[AccountForStaffBody]}, access=Access.STAFF)
     async def list_users(self, call: Call, query: UsersQuery) -> web.Response:
@@ -45,40 +46,58 @@ class AdminApi:
 
     @put(
         "/v1/users/{id}/role",
-        {200: AccountForStaffBody},
+        {200: ChangedAccountBody},
         access=Access.ADMIN,
         problems=("last_admin", "account_blocked", "email_not_confirmed"),
     )
     async def change_role(self, call: Call, id: Id, body: RoleInput) -> web.Response:
         """Give an account a role
 
-        All sessions of the account end. Within ten seconds, access tokens with the old role are refused. The last admin
-        cannot lose the role.
+        All sessions of the account end. Once `orders_acknowledged` is true, the old role can change nothing at the
+        order service either. The last admin cannot lose the role.
 
         To give somebody more rights, their email must be confirmed: they have set their password with a token from a
         mail. Otherwise a stranger may have registered with their email, and would get the rights.
         """
-        return _answer(await self._administration.change_role(id, body.role, call.staff))
+        return await self._changed(await self._administration.change_role(id, body.role, call.staff))
 
-    @put("/v1/users/{id}/block", {200: AccountForStaffBody}, access=Access.ADMIN, problems=("admin_account",))
+    @put("/v1/users/{id}/block", {200: ChangedAccountBody}, access=Access.ADMIN, problems=("admin_account",))
     async def block(self, call: Call, id: Id, body: BlockInput) -> web.Response:
         """Block an account
 
         All its sessions end, and its owner can no longer sign in. Staff see the reason. The owner sees it in the data
         export.
         """
-        return _answer(await self._administration.block(id, body.reason, call.staff))
+        return await self._changed(await self._administration.block(id, body.reason, call.staff))
 
     @delete("/v1/users/{id}/block", {200: AccountForStaffBody}, access=Access.ADMIN)
     async def unblock(self, call: Call, id: Id) -> web.Response:
         """Unblock an account"""
-        return _answer(await self._administration.unblock(id, call.staff))
+        return json_response(encode(body_of(AccountForStaffBody, await self._administration.unblock(id, call.staff))))
 
     @delete("/v1/users/{id}/sessions", {200: EndedBody}, access=Access.ADMIN)
     async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
         """End all sessions of a user"""
-        return json_response(encode(EndedBody(await self._administration.end_sessions(id, call.staff))))
+        ended = await self._administration.end_sessions(id, call.staff)
+        return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
 
+    @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)
+    async def read_erasure(self, call: Call, id: Id) -> web.Response:
+        """Read how far the erasure of an account is
 
-def _answer(user: User) -> web.Response:
-    return json_response(encode(body_of(AccountForStaffBody, user)))
+        `id` is that of the account.
+        """
+        return json_response(encode(await self._orders.erasure(id)))
+
+    @get("/v1/waiting-erasures", {200: Page[ErasureBody]}, access=Access.ADMIN)
+    async def list_waiting_erasures(self, call: Call, query: PageQuery) -> web.Response:
+        """List the erasures that the order service has not acknowledged
+
+        Oldest first. A page may have fewer erasures than `limit`, or none, though more follow. Continue while there is
+        a `next_cursor`.
+        """
+        return json_response(encode(await self._orders.waiting_erasures(query)))
+
+    async def _changed(self, user: User) -> web.Response:
+        body = body_of(ChangedAccountBody, user, orders_acknowledged=await self._orders.catches_up())
+        return json_response(encode(body))

@@ -39,6 +39,7 @@ class SessionsApi:
     def __init__(self, service: UserService) -> None:
         self._accounts = service.accounts
         self._sessions = service.sessions
+        self._orders = service.orders
         self._keys = service.keys
 
     @post(
@@ -97,7 +98,7 @@ class SessionsApi:
         Within ten seconds, their access tokens are refused.
         """
         ended = await self._sessions.end_others(call.caller.user_id, call.caller.session_id, origin_of(call.request))
-        return json_response(encode(EndedBody(ended)))
+        return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
 
     @delete("/v1/sessions/current", {204: None}, access=Access.SIGNED_IN, problems=("not_found",))
     async def sign_out(self, call: Call) -> web.Response:

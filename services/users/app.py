@@ -77,7 +77,7 @@ def create_app(
 
     app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
     if settings.erased_list is not None:
-        app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, settings.erased_list).run))
+        app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, service.sessions, settings.erased_list).run))
     app.cleanup_ctx.append(passwords_of)
     app.cleanup_ctx.append(worker_of)
     app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry)))

@@ -109,7 +109,10 @@ class UserBody(Struct, frozen=True):
 
 
 class EndedBody(Struct, frozen=True):
+    """While `orders_acknowledged` is false, the order service may still accept the access tokens of the sessions."""
+
     ended: int
+    orders_acknowledged: bool
 
 
 class AcceptedBody(Struct, frozen=True):

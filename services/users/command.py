@@ -52,7 +52,12 @@ from services.shared.store.owners import Service
     "--erased-list", default="data/erased-accounts", show_default=True, type=click.Path(path_type=Path),
     help="File with the ids of erased accounts. After a restore, the service erases them again.",
 )  # fmt: skip
+@click.option(
+    "--orders-url", envvar="ORDERS_URL", default="http://127.0.0.1:8002", show_default=True,
+    help="Address of the order service, which is told of ended sessions and erased accounts.",
+)  # fmt: skip
 def main(
+    orders_url: str,
     mailer: str | None,
     mail_directory: str,
     history_hours: int,
@@ -73,13 +78,16 @@ def main(
       KVSTORE_CLUSTER_FILE  a file that keeps the id of that store
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service, instead
+      USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets
 
     When users erase their account, they get a date by which all copies of it are gone. The service works it out from
     --history-hours, --log-hours, --backup-days and --order-days.
     """
+    from services.shared.events.signatures import users_secrets
     from services.users.app import create_app
     from services.users.erasure import Retention
     from services.users.mailers import FileMailer, load_mailer
+    from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
 
     retention = Retention(
@@ -92,6 +100,7 @@ def main(
         mailer=load_mailer(mailer) if mailer else FileMailer(mail_directory),
         retention=retention,
         erased_list=erased_list,
+        subscribers=(orders_subscriber(orders_url, users_secrets()),) if orders_url else (),
         allowance=allowance("users", customer_kib_per_day),
     )
     serve("users", partial(create_app, settings=settings), **options)

@@ -13,7 +13,6 @@ from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import key_reads, personal_data
 from services.shared.store.records import read_keys, record_of, revision_of, write
-from services.shared.store.sessions import sessions_of
 from services.shared.web.client_addresses import counted_address
 from services.users.audit_log import Action
 from services.users.email_index import email_key
@@ -27,6 +26,7 @@ from services.users.records import (
     StoredUser,
     User,
     known_key,
+    sessions_of,
     user_key,
 )
 from services.users.throttle import (

@@ -5,8 +5,9 @@ The list is a file on each machine with the user service. It has only ids of use
 from the store to the file, every `EVERY_S`.
 
 After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
-user service with a list erases the accounts in it again, and then unlocks the keys. If the file is missing, the keys
-stay locked, and the log says what to do: the machine may be new, and the list is on another one.
+user service with a list ends all sessions, erases the accounts in the list again, and then unlocks the keys. If the
+file is missing, the keys stay locked, and the log says what to do: the machine may be new, and the list is on another
+one.
 
 A service that was down for long has an old list. So every process compares its list with the store from time to time,
 and erases what is still there.
@@ -30,15 +31,13 @@ from services.shared.private_files import make_private_directory, private
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
-from services.shared.store.records import read_keys
 from services.users.erasure import Erasure
-from services.users.records import user_key
+from services.users.sessions import Sessions
 
 ERASED: Final = b"users/erased-user/"
 EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
 _POLL_EVERY_S: Final = 3.0  # customers wait that long after a restore
 _UNLOCK_EVERY_S: Final = 24 * 3600.0
-_BATCH: Final = 500  # a transaction may have 1,024 operations
 
 log = structlog.get_logger("services.users")
 
@@ -52,9 +51,10 @@ class _Line(Struct, frozen=True):
 class ErasedList:
     """Keeps the list in a file. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, erasure: Erasure, path: Path) -> None:
+    def __init__(self, store: kvstore.Client, erasure: Erasure, sessions: Sessions, path: Path) -> None:
         self._store = store
         self._erasure = erasure
+        self._sessions = sessions
         self._path = path.absolute()  # the log may be read in another directory
         self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
 
@@ -70,11 +70,12 @@ class ErasedList:
     async def _pause(self) -> None:
         """Wait for `EVERY_S`, or until the store was restored."""
         until_s = time.monotonic() + EVERY_S
+        is_news = not personal_data(self._store, Service.USERS).are_locked
         while time.monotonic() < until_s:
             await asyncio.sleep(_POLL_EVERY_S)
             with contextlib.suppress(kvstore.KvError):
                 await personal_data(self._store, Service.USERS).poll()
-                if personal_data(self._store, Service.USERS).are_locked and self._path.exists():
+                if personal_data(self._store, Service.USERS).are_locked and (is_news or self._path.exists()):
                     return
 
     async def compare(self) -> None:
@@ -82,8 +83,11 @@ class ErasedList:
         and OSError."""
         personal = personal_data(self._store, Service.USERS)
         await personal.poll()
+        was_restored = personal.are_locked
+        if was_restored:
+            await self._sessions.end_all_after_restore()
         listed = await asyncio.to_thread(self._read)
-        if listed is None and personal.are_locked:
+        if listed is None and was_restored:
             log.error(
                 "the store was restored from a backup, and customers are locked out: copy the list of erased accounts "
                 "from another machine with the user service. If there is none, make an empty file",
@@ -93,27 +97,18 @@ class ErasedList:
         stored = {
             int(record.key.removeprefix(ERASED)) async for record in self._store.scan(prefix=ERASED, keys_only=True)
         }
-        back = await self._present(sorted((listed or set()) - stored))
+        back = sorted((listed or set()) - stored)
         unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
         for user_id in back:
             await self._erasure.erase_again(user_id, unlocked)
         if back:
             log.warning("accounts were erased again, because a restore had brought them back", accounts=len(back))
-        if personal.are_locked or time.monotonic() > self._unlock_at_s:
+        if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
             await personal.unlock()
             self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
         new = stored - (listed or set())
         if new or listed is None:
             await asyncio.to_thread(self._add, sorted(new))
-
-    async def _present(self, user_ids: list[int]) -> list[int]:
-        """Return those of the users who have an account. Ask each time: a restore may bring any of them back."""
-        present: list[int] = []
-        for start in range(0, len(user_ids), _BATCH):
-            some = user_ids[start : start + _BATCH]
-            found = await read_keys(self._store, map(user_key, some))
-            present += [user_id for user_id, record in zip(some, found, strict=True) if record is not None]
-        return present
 
     def _read(self) -> set[int] | None:
         """Return the ids in the file, or None if there is no file."""

@@ -6,9 +6,9 @@ Erasure
    sessions, addresses and mailed tokens. It creates `users/erased-user/{id}`, so that the id is never used again.
 2. A durable job deletes the network addresses and user agents that lie beside the account's entries in the audit log.
    The entries stay, because they name the person by id only.
-3. Orders stay. As soon as no access token of the account is valid any more, another job removes the person's data from
-   them. An unfinished order keeps its delivery address until it has arrived or ended, but at most for
-   `Retention.orders_s`.
+3. The same transaction writes the event `account.erased`. The erasure is complete when the order service has
+   acknowledged it (`orders_service.py`). Orders stay, and a job of that service removes the person's data from them. An
+   unfinished order keeps its delivery address until it has arrived or ended, but at most for `Retention.orders_s`.
 
 After a restore, the accounts that were erased since the backup are erased again: see `erased_list.py`.
 
@@ -25,10 +25,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.jobs import FORGET_CUSTOMER
+from services.contracts import events
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, activity_of, name_of, origins_of
@@ -36,17 +37,17 @@ from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
 from services.shared.store.records import body_of, write
-from services.shared.store.sessions import sessions_of
 from services.shared.web.audit_api import AuditPages
 from services.shared.web.paging import PageQuery
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
 from services.users.audit_log import OPERATOR, Action, ActivityBody, read_activity
-from services.users.credentials import Credentials, no_account, read_user, wrong_password
+from services.users.credentials import Credentials, read_user, wrong_password
 from services.users.email_index import email_key, remove_email
 from services.users.emails import normalise_email
 from services.users.records import (
+    EVENTS,
     Address,
     EmailChange,
     ErasedUser,
@@ -55,6 +56,7 @@ from services.users.records import (
     Session,
     User,
     addresses_of,
+    decode_erased,
     email_change_key,
     encode,
     erased_key,
@@ -63,6 +65,7 @@ from services.users.records import (
     newest_key,
     role_key,
     secured_key,
+    sessions_of,
     user_key,
 )
 from services.users.sessions import Sessions
@@ -206,12 +209,15 @@ class Erasure:
         return await self._erased(await self._store.run_transaction(body))
 
     async def erase_again(self, user_id: int, unlocked: PersonalData) -> None:
-        """Erase an account that a restore has brought back. `unlocked` can read it. Raises `Problem` `not_found`."""
+        """Repeat an erasure that a restore has undone. `unlocked` can read the account. If the backup is older than the
+        account, the order service may still know the customer. So the event is written in any case."""
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
+            if (mark := await txn.get(erased_key(Service.USERS, user_id))) is not None:
+                return decode_erased(mark.value), []  # another process was faster
             record = await txn.get(user_key(user_id))
             if record is None:
-                raise no_account()
+                return self._announce(txn, user_id), []
             return await self._erase(txn, await unlocked.decode(User, record.value), OPERATOR)
 
         await self._erased(await self._store.run_transaction(body))
@@ -231,21 +237,23 @@ class Erasure:
         ):
             txn.delete(key)
         await txn.delete_range(prefix=addresses_of(user_id))
+        write(txn, [jobs.put(Service.USERS, FORGET_KIND, str(user_id), user=user_id)])
+        nowhere = Origin("", "", origin.request_id)
+        write(txn, await self._audit.puts(Action.ERASED, nowhere, user_id))
+        return self._announce(txn, user_id), ended
+
+    def _announce(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
+        """Write the mark and the event of an erasure within `txn`."""
         now = self._clock_ms()
-        # Until then, an access token from before may still place an order, with a delivery address.
+        # Until then, an access token from before may still have the order service store a cart or an address.
         last_copy_ms = now + int(TOKEN_GONE_AFTER_S * 1000)
         orders_by_ms = last_copy_ms + self._retention.orders_s * 1000
         free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms))
         erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
         txn.put(erased_key(Service.USERS, user_id), encode(erased))
-        forget_activity = jobs.put(Service.USERS, FORGET_KIND, str(user_id), user=user_id)
-        forget_customer = jobs.put(
-            Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=last_copy_ms, by_ms=orders_by_ms
-        )
-        write(txn, [forget_activity, forget_customer])
-        nowhere = Origin("", "", origin.request_id)
-        write(txn, await self._audit.puts(Action.ERASED, nowhere, user_id))
-        return erased, ended
+        data = msgspec.to_builtins(events.AccountErased(user_id, last_copy_ms, orders_by_ms))
+        EVENTS.emit(txn, events.ACCOUNT_ERASED, events.account(user_id), data)
+        return erased
 
     async def _erased(self, result: tuple[ErasedUser, list[str]]) -> ErasedUser:
         erased, ended = result

@@ -18,7 +18,8 @@
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
-| `ended-session/{time}/{session}` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
+| `ended-session/…`, `signed-out/…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
+| `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `job/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
@@ -28,10 +29,6 @@ Leases delete the records that live for a certain time. Keys name a user by id, 
 (`email_index.py`).
 Inverted numbers have 16 digits, so that the newest record comes first. User 0 never exists. Events about unknown
 accounts are stored under it, so that they cost as much as events about real ones.
-
-**For other services**: the transaction that erases an account creates `erased-user/{id}`. A service that keeps copies
-of names, addresses or emails has to watch this prefix, and to make its copies anonymous. To check one user, read that
-key. The search for orders finds the account of an email with `email_index.py`.
 """
 
 from __future__ import annotations
@@ -43,6 +40,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
+from services.contracts.events import ACCOUNT_ERASED
 from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
@@ -52,11 +50,13 @@ from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
 
-EVENTS: Final = EventLog(Service.USERS)
+EVENTS: Final = EventLog(Service.USERS, lasting=(ACCOUNT_ERASED,))
 
 USERS: Final = b"users/user/"
 NEWEST: Final = b"users/user-newest/"
 ROLES: Final = b"users/user-role/"
+SESSIONS: Final = b"users/session/"
+MAILED: Final = b"users/mailed/"
 
 
 class User(Struct, frozen=True, tag_field="v", tag=1):
@@ -187,8 +187,16 @@ def address_key(user_id: int, address_id: int) -> bytes:
     return b"%b%016d" % (addresses_of(user_id), ID_MAX - address_id)
 
 
+def sessions_of(user_id: int) -> bytes:
+    return b"%b%d/" % (SESSIONS, user_id)
+
+
+def session_key(user_id: int, session_id: str) -> bytes:
+    return sessions_of(user_id) + session_id.encode()
+
+
 def mailed_of(user_id: int) -> bytes:
-    return b"users/mailed/%d/" % user_id
+    return b"%b%d/" % (MAILED, user_id)
 
 
 def mailed_key(user_id: int, token_hash: str) -> bytes:

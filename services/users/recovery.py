@@ -26,7 +26,6 @@ from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import revision_of, write
-from services.shared.store.sessions import check_session
 from services.shared.web.tokens import Caller
 from services.users.accounts import Accounts
 from services.users.audit_log import Action
@@ -60,7 +59,7 @@ from services.users.records import (
     secured_key,
     user_key,
 )
-from services.users.sessions import Sessions
+from services.users.sessions import Sessions, check_session
 from services.users.throttle import (
     MAIL_ACCOUNT,
     MAIL_ADDRESS,

@@ -9,7 +9,8 @@ from pathlib import Path
 from msgspec import Struct
 
 import kvstore
-from services.shared.events.delivery import Delivery, Subscriber
+from services.shared.events.delivery import Delivery
+from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
@@ -27,6 +28,7 @@ from services.users.credentials import Credentials
 from services.users.erasure import FORGET_KIND, Erasure, Retention
 from services.users.mail_jobs import KIND, Mailing
 from services.users.mailers import FileMailer, Mailer
+from services.users.orders_service import OrdersService
 from services.users.passwords import Passwords
 from services.users.records import EVENTS, NOBODY, User
 from services.users.recovery import Recovery
@@ -61,6 +63,7 @@ class UserService:
         self.passwords = passwords
         self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditPages(store, Service.USERS)
         self.delivery = Delivery(store, EVENTS, settings.subscribers, settings.webhook_networks, clock_ms)
+        self.orders = OrdersService(store, self.delivery)
         throttle = Throttle(store, clock_ms)
         self.sessions = Sessions(store, tokens, self.audit, clock_ms)
         credentials = Credentials(store, passwords, throttle, self.audit)

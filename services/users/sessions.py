@@ -18,9 +18,11 @@ A session ends when
 - the account is secured
 - a refresh token is reused
 - it was not refreshed for `IDLE_S`, or it began `LIFE_S` ago
+- the store is restored from a backup
 - its owner has more than `SESSIONS_MAX`, and this one was refreshed the longest ago
 
-Within ten seconds its access tokens are refused as well: see `services/shared/web/ended_sessions.py`.
+Within ten seconds its tokens are refused as well: see `services/shared/web/ended_sessions.py`. Other services learn of
+the end by the event `session.ended`.
 
 Securing an account
 `secure` ends everything that somebody else may still hold of the account: the sessions, mailed tokens, and a change of
@@ -45,18 +47,22 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from services.contracts import events
+from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
-from services.shared.store.ids import parse_id
+from services.shared.store.ids import now_ms, parse_id
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
-from services.shared.store.sessions import check_session, session_key, sessions_of
-from services.shared.web.ended_sessions import ended_key
-from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role, Tokens
+from services.shared.store.sessions import session_ended
+from services.shared.web.tokens import Role, Tokens
 from services.users.audit_log import Action
 from services.users.records import (
+    EVENTS,
+    MAILED,
+    SESSIONS,
     Session,
     User,
     email_change_key,
@@ -65,6 +71,8 @@ from services.users.records import (
     outline_user,
     secret_hash,
     secured_key,
+    session_key,
+    sessions_of,
     user_key,
 )
 
@@ -75,7 +83,8 @@ SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # ours have 83 at most
 
 _LEASE_FILLS_S: Final = 24 * 3600.0
-_ENDED_LEASE_FILLS_S: Final = 300.0
+_ALL_ENDED: Final = b"users/sessions-ended"
+_DELETES_MAX: Final = 1000  # a transaction may have 1,024 operations
 
 
 class Granted(Struct, frozen=True):
@@ -93,7 +102,7 @@ class Opening(NamedTuple):
 
     granted: Granted
     ended: list[str]
-    operations: list[kvstore.Put | kvstore.Delete]
+    operations: list[kvstore.Operation]
 
 
 class Sessions:
@@ -105,7 +114,6 @@ class Sessions:
         self._audit = audit
         self._clock_ms = clock_ms
         self._lease = SharedLease(store, IDLE_S, _LEASE_FILLS_S)
-        self._ended_lease = SharedLease(store, TOKEN_GONE_AFTER_S, _ENDED_LEASE_FILLS_S)
 
     # --- for the caller's transaction ---------------------------------------------------------------------------------
 
@@ -128,7 +136,9 @@ class Sessions:
         )
         by_use = sorted((outline_session(record.value) for record in others), key=lambda one: one.refreshed_ms)
         stale = [one.id for one in by_use[: max(0, len(by_use) + 1 - SESSIONS_MAX)]]
-        operations = await self._ending(user.id, stale)
+        operations: list[kvstore.Operation] = []
+        if stale:
+            operations += [*await self._ending(user.id, stale), EVENTS.append(*_events(user.id, stale))]
         lease = await self._lease.take()
         value = await personal_data(self._store, Service.USERS).encode(session, user.id)
         operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=lease))
@@ -151,17 +161,13 @@ class Sessions:
         self._tokens.ended.learn(ended)
 
     async def _end(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
-        write(txn, await self._ending(user_id, session_ids))
+        if session_ids:
+            write(txn, await self._ending(user_id, session_ids))
+            txn.append(EVENTS.prefix, EVENTS.append(*_events(user_id, session_ids)).value)
 
     async def _ending(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
-        if not session_ids:
-            return []
-        lease, now = await self._ended_lease.take(len(session_ids)), self._clock_ms()
-        operations: list[kvstore.Put | kvstore.Delete] = []
-        for session_id in session_ids:
-            operations.append(kvstore.Delete(session_key(user_id, session_id)))
-            operations.append(kvstore.Put(ended_key(session_id, now), b"", lease=lease))
-        return operations
+        deletes = [kvstore.Delete(session_key(user_id, session_id)) for session_id in session_ids]
+        return [*deletes, *await self._tokens.ended.marks(session_ids)]
 
     # --- with their own transaction -----------------------------------------------------------------------------------
 
@@ -176,7 +182,7 @@ class Sessions:
         session_id = _session_id(family)
 
         async def body(txn: kvstore.Transaction) -> Granted | None:
-            record = await txn.get(session_key(user_id, session_id))
+            record = await _session_in(txn, user_id, session_id)
             owner = await txn.get(user_key(user_id))
             if record is None or owner is None:
                 raise _invalid()
@@ -239,6 +245,45 @@ class Sessions:
         ended = await self._store.run_transaction(body)
         self.forget(ended)
         return len(ended)
+
+    async def end_all_after_restore(self) -> None:
+        """End the sessions that a restore has brought back, and delete the mailed tokens: they may have been used.
+        Call it before the keys of customers are unlocked. A second call after the same restore has no effect."""
+
+        async def body(txn: kvstore.Transaction) -> int:
+            found = await txn.range(_ALL_ENDED)
+            if not all(map(found.is_from_backup, found.records)):
+                return 0
+            now = now_ms()  # tokens have the real time
+            write(txn, [kvstore.Put(_ALL_ENDED, b""), await self._tokens.ended.mark_of_all(now // 1000)])
+            data = msgspec.to_builtins(events.AllSessionsEnded(now))
+            EVENTS.emit(txn, events.ALL_SESSIONS_ENDED, events.ALL_ACCOUNTS, data)
+            return now // 1000
+
+        self._tokens.ended.learn_all(await self._store.run_transaction(body))
+        for prefix in (SESSIONS, MAILED):
+            start, end = prefix, kvstore.prefix_end(prefix)
+            while (found := await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
+                if old := [kvstore.Delete(record.key) for record in found.records if found.is_from_backup(record)]:
+                    await self._store.txn(success=old)
+                start = kvstore.key_after(found.records[-1].key)
+
+
+async def check_session(txn: kvstore.Transaction, user_id: int, session_id: str) -> None:
+    """Let `txn` succeed only while the session lasts. Raises `Problem` `invalid_token` if it has ended."""
+    if await _session_in(txn, user_id, session_id) is None:
+        raise session_ended()
+
+
+async def _session_in(txn: kvstore.Transaction, user_id: int, session_id: str) -> kvstore.Record | None:
+    """Return the record of a session that lasts. One from a backup may have ended since, so it does not count."""
+    found = await txn.range(session_key(user_id, session_id))
+    return next((record for record in found.records if not found.is_from_backup(record)), None)
+
+
+def _events(user_id: int, ended: list[str]) -> list[Happened]:
+    subject = events.account(user_id)
+    return [(events.SESSION_ENDED, subject, msgspec.to_builtins(events.SessionEnded(user_id, one))) for one in ended]
 
 
 def _session_id(family: str) -> str:

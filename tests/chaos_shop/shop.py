@@ -51,7 +51,8 @@ class Shop:
                 str(pay_within_minutes),
                 unlimited,
             )
-            users = ServiceProcess("users", endpoints, path, "--trusted-proxy=127.0.0.1", unlimited)
+            to_orders = f"--orders-url=http://127.0.0.1:{orders_port}"
+            users = ServiceProcess("users", endpoints, path, "--trusted-proxy=127.0.0.1", unlimited, to_orders)
             options += ("--users-url", users.url)
             services: dict[str, Process] = {
                 "psp": psp,

@@ -26,7 +26,6 @@ from services.orders.payments.provider import Provider
 from services.orders.payments.sandbox import SandboxProvider
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.store.sessions import session_key
 from services.shared.web import tokens as access_tokens
 from services.shared.web.app import METRICS
 from services.shared.web.runner import ServiceRunner
@@ -37,7 +36,7 @@ from services.tools.sandbox_psp.process import sandbox
 from services.tools.seed.drawings import picture_for
 from services.users.app import create_app as create_users
 from services.users.mailers import FileMailer
-from services.users.records import Session, encode
+from services.users.records import Session, encode, session_key
 from services.users.service import Settings, create_staff
 from services.users.signing_keys import SigningKeys
 from tests.cluster.harness import until

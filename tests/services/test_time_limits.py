@@ -14,6 +14,7 @@ import kvstore
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import LEASE_RECORDS_MAX, SharedLease
+from services.shared.store.owners import Service
 from services.shared.web import limits
 from services.shared.web.ended_sessions import ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
 from services.shared.web.limits import Allowance, Limit
@@ -118,7 +119,7 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
 async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> None:
     clock, keys = Clock(), SigningKeys(store, Clock())
     tokens = Tokens(keys, clock_s=clock)
-    tokens.ended = EndedSessions(store, TOKEN_TTL_S, Clock())
+    tokens.ended = EndedSessions(store, Service.ORDERS, TOKEN_TTL_S, Clock())
     key = await keys.current()
     with patch("time.time", clock):
         token = key.sign(7, Role.STAFF, "desk")
@@ -154,11 +155,11 @@ async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> 
 
 async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.Client) -> None:
     clock = Clock()
-    ended = EndedSessions(store, 2 * ALL_EVERY_S, clock)
+    ended = EndedSessions(store, Service.ORDERS, 2 * ALL_EVERY_S, clock)
     ended.learn(["here"])
     assert await ended.has("here")
-    await store.put(ended_key("elsewhere", now_ms()), b"")
-    await store.put(ended_key("by-a-wrong-clock", 0), b"")
+    await store.put(ended_key(Service.ORDERS, "elsewhere", now_ms()), b"")
+    await store.put(ended_key(Service.ORDERS, "by-a-wrong-clock", 0), b"")
     for after_s, known in (
         (POLL_EVERY_S - 1, [True, False, False]),
         (POLL_EVERY_S, [True, True, False]),

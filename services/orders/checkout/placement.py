@@ -156,7 +156,7 @@ class OrderPlacement:
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given
-            if found and await self._store.get(erased_key(Service.USERS, user_id)) is not None:
+            if found and await self._store.get(erased_key(Service.ORDERS, user_id)) is not None:
                 raise session_ended()
             for stored, read in zip(products, found, strict=False):
                 self._catalogue.learn(stored.product.sku, record_of(read))
@@ -297,7 +297,7 @@ class OrderPlacement:
         order has the same id, or if the account is erased."""
         compare = [
             kvstore.absent(order_key(order.id)),
-            kvstore.absent(erased_key(Service.USERS, order.user_id)),
+            kvstore.absent(erased_key(Service.ORDERS, order.user_id)),
             *unchanged,
         ]
         success: list[kvstore.Operation] = []

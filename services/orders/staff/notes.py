@@ -45,7 +45,7 @@ class OrderNotes:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             customer, notes = await self._read(order_id, keys_only=True)
-            if await self._store.get(erased_key(Service.USERS, customer)) is not None:
+            if await self._store.get(erased_key(Service.ORDERS, customer)) is not None:
                 raise Problem("customer_erased", "Nothing more may be noted about this customer's orders")
             if len(notes) >= NOTES_MAX:
                 raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
@@ -56,7 +56,7 @@ class OrderNotes:
             return Attempt(
                 Answer(201, encode(body_of(NoteBody, note)), is_personal=True),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
-                compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.USERS, customer))],
+                compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.ORDERS, customer))],
                 success=[kvstore.Put(key, await self._personal.encode(note, SHOP)), event],
                 change=Change((customer,), after={"note": note.number}),
             )

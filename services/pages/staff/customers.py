@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from msgspec import Struct
+
 from services.contracts.orders import OrderBody
 from services.contracts.users import AccountForStaffBody
-from services.pages.backend import Refusal
+from services.pages.backend import Refusal, Reply
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.orders import ID
@@ -53,14 +55,30 @@ def _path(visit: Visit, rest: str = "") -> str:
     return f"/v1/users/{visit.part('id')}{rest}"
 
 
+class _Acknowledged(Struct):
+    orders_acknowledged: bool
+
+
+def _say(visit: Visit, reply: Reply, done: str) -> None:
+    """Say what is done, and whether the order service knows that the account's sessions have ended."""
+    if reply.decoded(_Acknowledged).orders_acknowledged:
+        message = N_("{done} The order service has confirmed it.")
+    else:
+        message = N_(
+            "{done} The order service has not confirmed it yet, and may accept this person as before for up to ten "
+            "minutes. To check again, repeat this step."
+        )
+    visit.say(message, done=visit.reader.text(done))
+
+
 async def change_role(visit: Visit) -> None:
-    await visit.users.send("PUT", _path(visit, "/role"), {"role": visit.text("role")})
-    visit.say(N_("The role is changed."))
+    reply = await visit.users.send("PUT", _path(visit, "/role"), {"role": visit.text("role")})
+    _say(visit, reply, N_("The role is changed."))
 
 
 async def block(visit: Visit) -> None:
-    await visit.users.send("PUT", _path(visit, "/block"), {"reason": visit.text("reason")})
-    visit.say(N_("The account is blocked."))
+    reply = await visit.users.send("PUT", _path(visit, "/block"), {"reason": visit.text("reason")})
+    _say(visit, reply, N_("The account is blocked."))
 
 
 async def unblock(visit: Visit) -> None:
@@ -69,8 +87,8 @@ async def unblock(visit: Visit) -> None:
 
 
 async def end_sessions(visit: Visit) -> None:
-    await visit.users.send("DELETE", _path(visit, "/sessions"))
-    visit.say(N_("All devices of this account are signed out."))
+    reply = await visit.users.send("DELETE", _path(visit, "/sessions"))
+    _say(visit, reply, N_("All devices of this account are signed out."))
 
 
 _ACTIONS: Final = {"role": change_role, "block": block, "unblock": unblock, "sign-out": end_sessions}

@@ -18,7 +18,6 @@ from typing import Final
 
 import aiohttp
 import structlog
-from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 import kvstore
@@ -36,7 +35,7 @@ from services.shared.events.records import (
     progresses_of,
     subscriptions_of,
 )
-from services.shared.events.rounds import Outcome, SubscriptionRound, rewound, round_in_order
+from services.shared.events.rounds import Outcome, Subscriber, SubscriptionRound, ping, round_in_order
 from services.shared.events.sending import EVERYWHERE, Networks, send, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.personal_data import personal_data
@@ -47,23 +46,13 @@ from services.shared.work.worker import PAUSE_S, POLL_EVERY_S, Handler, Worker
 
 _GATHER_S: Final = 0.02  # between two polls, so that a busy shop has large rounds and not many
 MEASURE_EVERY_S: Final = 15.0  # as often as Prometheus asks
+PING_EVERY_S: Final = 5.0  # a subscriber that was restored lacks its events for this long
 _SWEEP_EVERY_S: Final = 3600.0
 _FIRST_SWEEP_S: Final = 300.0  # not while the process starts, but also if it never lives for an hour
 _DELETES_MAX: Final = 1000  # in one transaction: other requests wait for it
-_OUTCOMES: Final = ("delivered", "failed", "given_up")
+_OUTCOMES: Final = ("delivered", "failed", "given_up", "rewound")
 
 log = structlog.get_logger("services.events")
-
-
-class Subscriber(Struct, frozen=True, kw_only=True):
-    """A subscriber from the configuration: another service of the shop. It begins with the oldest event, gets them in
-    the order of the log, and loses none, however long it is away. `name` is a word. `url` may be an internal address.
-    `secrets` returns the secrets that sign now. If `types` is empty, it gets all events."""
-
-    name: str
-    url: str
-    secrets: Callable[[], Sequence[str]]
-    types: tuple[str, ...] = ()
 
 
 class Delivery:
@@ -88,33 +77,33 @@ class Delivery:
 
     # --- the position of a subscriber ---------------------------------------------------------------------------------
 
+    def is_configured(self, name: str) -> bool:
+        return name in self._configured
+
+    async def cursor(self, name: str) -> str:
+        """Return the sequence up to which a subscriber needs no event any more."""
+        return (await self._progress(name))[0].cursor
+
     async def acknowledged(self, name: str) -> int:
         """Return a revision up to which a configured subscriber has acknowledged all of its events."""
-        progress, _ = await self._progress(name)
-        batch = await self.events.read(self._store, progress.cursor, 1, self._configured[name].types)
+        types = self._configured[name].types
+        batch = await self.events.read_lasting_too(self._store, await self.cursor(name), 1, types)
         if batch.events:
             return batch.events[0].revision - 1
         return batch.last.revision - 1 if batch.has_more and batch.last else batch.revision
 
-    async def wait_acknowledged(self, name: str, revision: int, timeout_s: float) -> bool:
-        """Wait until a configured subscriber has acknowledged its events up to `revision`. Return False if it has not
-        after `timeout_s`, or if the store cannot tell."""
+    async def wait_acknowledged(self, name: str, revision: int | None, timeout_s: float) -> bool:
+        """Wait until a configured subscriber has acknowledged its events up to `revision`, or up to now if that is
+        None. Return False if it has not after `timeout_s`, or if the store cannot tell."""
         key = SubscriberKeys(self._service, name).progress
         with contextlib.suppress(TimeoutError, kvstore.KvError):
-            async with asyncio.timeout(timeout_s), self._store.watch(key) as changes:
-                while await self.acknowledged(name) < revision:
-                    await anext(changes)
+            async with asyncio.timeout(timeout_s):
+                now = (await self._store.range(key, keys_only=True)).revision
+                async with self._store.watch(key, from_revision=now + 1) as changes:
+                    while await self.acknowledged(name) < (now if revision is None else revision):
+                        await anext(changes)
                 return True
         return False
-
-    async def rewind(self, name: str, revision: int = 0) -> None:
-        """Send a configured subscriber again all events after `revision` that the log still has."""
-        key = SubscriberKeys(self._service, name).progress
-
-        async def body(txn: kvstore.Transaction) -> None:
-            txn.put(key, encode(rewound(_progress_in(await txn.get(key)), revision)))
-
-        await self._store.run_transaction(body)
 
     async def lag_s(self, name: str) -> float:
         """Return the age in seconds of the oldest event that a subscriber still has to get, or 0."""
@@ -134,7 +123,8 @@ class Delivery:
         """Deliver and sweep until cancelled. If the store is away, wait for it. `registry` gets the metrics."""
         sent = Counter(
             "webhooks",
-            "Attempts by outcome: delivered or failed. An event that fails for the last time is also given_up.",
+            "Attempts by outcome: delivered, failed, or rewound if the receiver asks for earlier events. An event that "
+            "fails for the last time is also given_up.",
             ("subscriber", "outcome"),
             registry=registry,
         )
@@ -153,7 +143,10 @@ class Delivery:
             async with webhook_session(self.allowed) as guarded, webhook_session(EVERYWHERE) as trusting:
                 deliver = partial(self._deliver, guarded, trusting, sent)
                 handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_JOB: self._forget}
-                await _repeat(Worker(self._store, self._service, handlers, queue=QUEUE).run, PAUSE_S)
+                async with asyncio.TaskGroup() as sending:
+                    sending.create_task(_repeat(Worker(self._store, self._service, handlers, queue=QUEUE).run, PAUSE_S))
+                    for one in self._configured.values():
+                        sending.create_task(_repeat(partial(self._ping, trusting, sent, one), PING_EVERY_S))
 
     async def _start_rounds(self) -> None:
         """Write a job for each subscriber that has something to get. Then wait until that may have changed."""
@@ -209,7 +202,7 @@ class Delivery:
             outcome = await one_round.run(self.events, subscription.types)
         elif (configured := self._configured.get(name)) is not None:
             post = partial(send, trusting, configured.url, configured.secrets())
-            outcome = await round_in_order(self._store, self.events, progress, configured.types, post, self.clock_ms)
+            outcome = await round_in_order(self._store, self.events, progress, configured, post, self.clock_ms)
         else:  # it was deleted a moment ago
             await run.finish()
             return
@@ -219,8 +212,21 @@ class Delivery:
             return
         for kind, count in outcome.counts.items():
             sent.labels(name, kind).inc(count)
-        if outcome.counts["failed"]:
+        if outcome.counts["failed"] or outcome.counts["rewound"]:
             log.warning("webhooks failed", subscriber=name, code=outcome.progress.failure, **outcome.counts)
+
+    async def _ping(self, session: aiohttp.ClientSession, sent: Counter, subscriber: Subscriber) -> None:
+        """Find out whether a subscriber has lost events, if no round will do that."""
+        progress, revision = await self._progress(subscriber.name)
+        if progress.retry_ms or not progress.acknowledged:
+            return
+        post = partial(send, session, subscriber.url, subscriber.secrets())
+        earlier = await ping(self._store, self.events, progress, post, self.clock_ms())
+        if earlier is not None:
+            key = SubscriberKeys(self._service, subscriber.name).progress
+            await self._store.txn([kvstore.unchanged(key, revision)], [kvstore.Put(key, encode(earlier))])
+            sent.labels(subscriber.name, "rewound").inc()
+            log.warning("a subscriber has lost events, and gets them again", subscriber=subscriber.name)
 
     async def _measure(self, lag: Gauge, sent: Counter, measured: set[str]) -> None:
         for name in measured.difference(self._names):
@@ -234,15 +240,11 @@ class Delivery:
     # --- deleting -----------------------------------------------------------------------------------------------------
 
     async def sweep(self) -> None:
-        """Delete old events, also from the lists of those given up. Keep the events that a configured subscriber
-        still needs, also if this process was started without it."""
+        """Delete old events, also from the lists of those given up."""
         prefix = progresses_of(self._service)
-        cursors = dict.fromkeys(self._configured, "")
-        async for record in self._store.scan(prefix=prefix):
-            cursors[record.key[len(prefix) :].decode()] = decode_progress(record.value).cursor
-        needed_after = min((cursor for name, cursor in cursors.items() if not name.isdigit()), default=None)
-        swept = await self.events.sweep(self._store, self.clock_ms(), needed_after)
-        for name in cursors:
+        swept = await self.events.sweep(self._store, self.clock_ms())
+        for record in (await self._store.range(prefix=prefix, keys_only=True)).records:
+            name = record.key[len(prefix) :].decode()
             given_up = SubscriberKeys(self._service, name).given_up
             await self._delete(given_up, kvstore.key_after(given_up + swept.encode()))
 

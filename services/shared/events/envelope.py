@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import Annotated, Any, Final
 
@@ -11,11 +12,12 @@ from msgspec import Meta, Struct
 from services.shared.store.ids import Timestamp
 
 CONTENT_TYPE: Final = "application/cloudevents+json"
+_ID: Final = re.compile(r"\A[0-9]{19}-[0-9]{4}-[0-9]{3}-[0-9a-f]{1,12}\Z")
 
 EventId = Annotated[
     str,
     Meta(
-        pattern=r"\A[0-9]{19}-[0-9]{4}-[0-9]{3}-[0-9a-f]{1,12}\Z",
+        pattern=_ID.pattern,
         max_length=41,
         examples=["0000000000000000042-0000-000-19c14a2b3c4"],
     ),
@@ -49,6 +51,17 @@ class Event(Struct, frozen=True, omit_defaults=True):
 
 
 decode_event: Final = msgspec.json.Decoder(Event).decode
+
+
+def is_event_id(text: str) -> bool:
+    return _ID.match(text) is not None
+
+
+def is_not_before(event_id: str, other_id: str) -> bool:
+    """Return whether an event surely is the other one, or comes after it. The times count as well: if one backup is
+    restored twice, the sequences repeat."""
+    (sequence, _, time), (other_sequence, _, other_time) = event_id.rpartition("-"), other_id.rpartition("-")
+    return sequence >= other_sequence and int(time, 16) >= int(other_time, 16)
 
 
 def sequence_of(event_id: str) -> str:

@@ -5,6 +5,7 @@
 | key, below the service's prefix | holds |
 |---|---|
 | `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append`; its trace |
+| `event-lasting/{revision}-{number}` | a record of the log that is older than `KEPT_S`, if it has a lasting event |
 | `event-swept` | the id of the newest event that was deleted |
 
 The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the writer
@@ -26,7 +27,7 @@ from services.shared.events.envelope import Event, sequence_of
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.records import encode
+from services.shared.store.records import encode, read_keys
 from services.shared.web.tracing import recorded
 
 # Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
@@ -58,15 +59,23 @@ class Batch(NamedTuple):
 
 class EventLog:
     """The log of one service. `implied` returns the events that follow from a stored one. Readers get them after it,
-    and the writer does not pay for them. Its results must never change, because they decide the ids."""
+    and the writer does not pay for them. Its results must never change, because they decide the ids. Events
+    of the types `lasting` are kept for ever for the shop's own services (`read_lasting_too`)."""
 
-    def __init__(self, service: Service, implied: Callable[[Happened], Iterable[Happened]] = lambda _: ()) -> None:
+    def __init__(
+        self,
+        service: Service,
+        implied: Callable[[Happened], Iterable[Happened]] = lambda _: (),
+        lasting: Collection[str] = (),
+    ) -> None:
         self.service = service
         self.prefix = service.prefix + b"events/"
         self.end = kvstore.prefix_end(self.prefix)
         self.newest = kvstore.Range(self.prefix, self.end, limit=1, reverse=True)
         self._swept = service.prefix + b"event-swept"
         self._implied = implied
+        self._lasting_types = lasting
+        self._lasting = service.prefix + b"event-lasting/"
 
     def append(self, *events: Happened) -> kvstore.Append:
         """Return the write of at most 1,000 events, for the transaction of their cause."""
@@ -80,7 +89,7 @@ class EventLog:
     def events_of(self, record: kvstore.Record) -> list[Event]:
         """Return the events in a record of the log."""
         at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
-        place, source, time = record.key[len(self.prefix) :].decode(), f"/{self.service}", timestamp(at_ms)
+        place, source, time = _place(record).decode(), f"/{self.service}", timestamp(at_ms)
         happened = (one for first in stored for one in (first, *self._implied(first)))
         return [
             Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data, trace)
@@ -95,6 +104,23 @@ class EventLog:
         """Return at most `limit` events whose sequence is greater than `after`. The work is bounded, so with a filter
         there may be none, though more follow."""
         return self._batch(await self._range(store, after, limit, types), after, limit, types)
+
+    async def read_lasting_too(self, store: kvstore.Client, after: str, limit: int, types: Collection[str]) -> Batch:
+        """Return events as `read` does, but begin with the lasting ones that the sweep has put aside."""
+        place = after.rpartition("-")[0].encode()
+        reads = [
+            kvstore.Range(prefix + place, kvstore.prefix_end(prefix), limit=_SCANNED_MAX)
+            for prefix in (self._lasting, self.prefix)
+        ]
+        old, new = (await store.txn(success=reads)).ranges
+        both = old if old.more else msgspec.structs.replace(new, records=(*old.records, *new.records))
+        return self._batch(both, after, limit, types)
+
+    async def has(self, store: kvstore.Client, event_id: str) -> bool:
+        """Return whether the log has an event, or has put it aside."""
+        place = sequence_of(event_id).rpartition("-")[0].encode()
+        found = await read_keys(store, (self._lasting + place, self.prefix + place))
+        return any(event.id == event_id for record in filter(None, found) for event in self.events_of(record))
 
     async def resume(self, store: kvstore.Client, event_id: str, limit: int, types: Collection[str] = ()) -> Batch:
         """Return the events after a client's last one, as `read` does. If `event_id` is empty, begin with the oldest.
@@ -132,24 +158,30 @@ class EventLog:
                 events.append(event)
         return Batch(events, last, found.more, found.revision)
 
-    async def sweep(self, store: kvstore.Client, now: int, needed_after: str | None) -> str:
-        """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. If `needed_after` is a
-        sequence, all events after it stay. Return the sequence of the newest event that was ever deleted."""
+    async def sweep(self, store: kvstore.Client, now: int) -> str:
+        """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. Put the lasting ones
+        aside. Return the sequence of the newest event that was ever deleted."""
         while True:
             record = await store.get(self._swept)
             swept = record.value.decode() if record is not None else ""
-            end = b""
+            end, aside = b"", []
             for one in (await store.range(self.prefix, self.end, limit=_SCANNED_MAX)).records:
-                last = self.events_of(one)[-1]
-                if moment_ms(last) > now - KEPT_S * 1000 or (needed_after is not None and last.sequence > needed_after):
+                events = self.events_of(one)
+                if moment_ms(events[-1]) > now - KEPT_S * 1000:
                     break
-                swept, end = last.id, kvstore.key_after(one.key)
+                swept, end = events[-1].id, kvstore.key_after(one.key)
+                if any(event.type in self._lasting_types for event in events):
+                    aside.append(kvstore.Put(self._lasting + _place(one), one.value))
             if not end:
                 return sequence_of(swept)
             await store.txn(
                 [kvstore.unchanged(self._swept, record.mod_revision if record is not None else 0)],
-                [kvstore.Delete(self.prefix, end), kvstore.Put(self._swept, swept.encode())],
+                [kvstore.Delete(self.prefix, end), kvstore.Put(self._swept, swept.encode()), *aside],
             )
+
+
+def _place(record: kvstore.Record) -> bytes:
+    return record.key.rpartition(b"/")[2]
 
 
 def moment_ms(event: Event) -> int:

@@ -8,6 +8,12 @@
 4. If a round has a backlog and delivers nothing, the next one waits `_PAUSE_S`. That bounds what a dead receiver costs.
 
 **A configured subscriber** (`round_in_order`) gets all events in the order of the log, and none is ever given up.
+1. Each request has the header `Webhook-After`: the id of the last event that the receiver has acknowledged.
+2. If the receiver lacks that event, its store was restored. It answers 409 with `Webhook-Rewind`: the id of its last
+   event. Then it gets the later ones again. If the log does not have that id, it gets all again.
+3. While there is nothing to send, `ping` asks the same question.
+4. Its answers cannot harm the sender. It does not hold up the sweep, which keeps only the lasting events. If it asks
+   for earlier events again and again, it has to wait longer each time.
 """
 
 from __future__ import annotations
@@ -15,19 +21,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, zip_longest
+from itertools import chain, filterfalse, zip_longest
 from typing import Final, NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.shared.events.envelope import Event
-from services.shared.events.log import EventLog, end_of_revision
+from services.shared.events.envelope import Event, is_event_id, sequence_of
+from services.shared.events.log import EventLog
 from services.shared.events.records import Progress, SubscriberKeys, Undelivered, below, decode_undelivered
 from services.shared.events.sending import Sent
-from services.shared.store.ids import parse_id
+from services.shared.store.ids import timestamp
 from services.shared.store.records import encode, read_ranges
 from services.shared.work.jobs import backoff_s
 
@@ -38,18 +45,36 @@ AT_ONCE: Final = 8  # requests to one receiver
 # the 1,024 operations of a transaction.
 _EVENTS_MAX: Final = 100
 _SUBJECTS_MAX: Final = 50
+_SCANNED_MAX: Final = 1000  # for a configured subscriber: it needs no writes, and many events may be outdated
 ROUND_S: Final = 5.0  # no request begins after this time. If the process dies, the events of a round are sent again
 _PAUSE_S: Final = 5.0
 
 AFTER_HEADER: Final = "Webhook-After"
 REWIND_HEADER: Final = "Webhook-Rewind"
+NO_EVENT: Final = "0"  # in these headers
+PING_TYPE: Final = "ping"
+_REWINDS_FREE: Final = 3  # a restore needs one, and an operator may need several attempts
+_REWIND_PAUSE_MAX_S: Final = 600  # as long as a token lives
+_REWINDS_COUNT_MS: Final = 3_600_000  # after this time without one, a rewind is the first again
 
 Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
 
 
+class Subscriber(Struct, frozen=True, kw_only=True):
+    """A subscriber from the configuration: another service of the shop. `name` is a word. `url` may be an internal
+    address. `secrets` returns the secrets that sign now. If `types` is empty, it gets all events. It does not get those
+    that are outdated when their turn comes."""
+
+    name: str
+    url: str
+    secrets: Callable[[], Sequence[str]]
+    types: tuple[str, ...] = ()
+    is_outdated: Callable[[Event], bool] = lambda _: False
+
+
 class Outcome(NamedTuple):
     """The end of a round: the new progress, the other writes, and how many events were `delivered`, `failed` and
-    `given_up`."""
+    `given_up`. `rewound` counts the requests for earlier events."""
 
     progress: Progress
     writes: list[kvstore.Operation]
@@ -60,35 +85,52 @@ async def round_in_order(
     store: kvstore.Client,
     log: EventLog,
     progress: Progress,
-    types: Collection[str],
+    subscriber: Subscriber,
     send: Send,
     clock_ms: Callable[[], int],
 ) -> Outcome:
     """Send events one after the other, until one fails. The receiver may ask for earlier ones again."""
-    batch = await log.read(store, progress.cursor, _EVENTS_MAX, types)
+    batch = await log.read_lasting_too(store, progress.cursor, _SCANNED_MAX, subscriber.types)
     counts: Counter[str] = Counter()
     ends_s = time.monotonic() + ROUND_S
-    for event in batch.events:
-        sent = await send(event, {AFTER_HEADER: str(progress.acknowledged)})
-        counts["failed" if sent.failure else "delivered"] += 1
-        if sent.failure:
+    progress = replace(progress, retry_ms=clock_ms())  # the next round is due, unless this one reaches the end
+    for event in filterfalse(subscriber.is_outdated, batch.events):
+        sent = await send(event, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
+        if not sent.failure:
+            counts["delivered"] += 1
+            progress = replace(progress, cursor=event.sequence, acknowledged=event.id, failure="", failures=0)
+        elif (earlier := await _rewound(store, log, progress, sent, clock_ms())) is not None:
+            counts["rewound"] += 1
+            return Outcome(earlier, [], counts)
+        else:
+            counts["failed"] += 1
             until_ms = clock_ms() + int(1000 * min(_PAUSE_S, backoff_s(progress.failures)))
-            asked = sent.headers.get(REWIND_HEADER, "") if sent.failure == "http_409" else ""
-            revision = 0 if asked == "0" else parse_id(asked)
-            if revision is not None:
-                progress = rewound(progress, revision)
             failed = replace(progress, paused_until_ms=until_ms, failure=sent.failure, failures=progress.failures + 1)
             return Outcome(failed, [], counts)
-        progress = Progress(event.sequence, acknowledged=event.revision)
         if time.monotonic() >= ends_s:
             return Outcome(progress, [], counts)
-    return Outcome(replace(progress, cursor=batch.last.sequence) if batch.last else progress, [], counts)
+    cursor = batch.last.sequence if batch.last else progress.cursor
+    return Outcome(replace(progress, cursor=cursor, retry_ms=progress.retry_ms if batch.has_more else 0), [], counts)
 
 
-def rewound(progress: Progress, revision: int) -> Progress:
-    """Return the progress of a configured subscriber that needs the events after `revision` again."""
-    cursor = min(progress.cursor, end_of_revision(revision))
-    return replace(progress, cursor=cursor, acknowledged=min(progress.acknowledged, revision))
+async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: Send, now: int) -> Progress | None:
+    """Ask a configured subscriber whether it still has the last event that it has acknowledged. If it has not, return
+    its new progress. The request has the id of that event, so a receiver that knows no pings takes it for a repeat."""
+    last = progress.acknowledged
+    event = Event("1.0", last, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(last), {})
+    return await _rewound(store, log, progress, await send(event, {AFTER_HEADER: last}), now)
+
+
+async def _rewound(store: kvstore.Client, log: EventLog, progress: Progress, sent: Sent, now: int) -> Progress | None:
+    """Return the new progress of a receiver whose answer asks for earlier events, or None if it does not."""
+    asked = sent.headers.get(REWIND_HEADER)
+    if sent.failure != "http_409" or asked is None:
+        return None
+    last = asked if is_event_id(asked) and await log.has(store, asked) else ""
+    rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWINDS_COUNT_MS else 1
+    pause_s = min(_REWIND_PAUSE_MAX_S, 2 ** min(rewinds - _REWINDS_FREE, 10)) if rewinds > _REWINDS_FREE else 0
+    cursor = min(progress.cursor, sequence_of(last))
+    return Progress(cursor, now, now + pause_s * 1000, acknowledged=last, rewound_ms=now, rewinds=rewinds)
 
 
 @dataclass

@@ -14,14 +14,18 @@ from __future__ import annotations
 import base64
 import hmac
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from secrets import token_bytes
 from typing import Final
+
+import kvstore
+from services.shared.private_files import renewed_secret
 
 # For clocks that differ and slow networks. A retry needs no extra time: it has a new signature.
 TOLERANCE_S: Final = 300
 # Two are in use while a secret is being replaced. Refuse many more: checking each one costs time.
 SIGNATURES_MAX: Final = 8
+USERS_VARIABLE: Final = "USERS_EVENTS_SECRET"
 _PREFIX: Final = "whsec_"
 _SECRET_BYTES: Final = 32
 _SECRET_BYTES_MIN: Final = 24  # as the standard demands
@@ -52,6 +56,22 @@ def key_of(secret: str) -> bytes:
     if len(key) < _SECRET_BYTES_MIN:
         raise ValueError(f"a secret for webhooks is {_PREFIX} and at least {_SECRET_BYTES_MIN} random bytes in base64")
     return key
+
+
+def users_secrets() -> Callable[[], list[str]]:
+    """Return a function that returns the present secrets for the user service's events to the order service. They are
+    the words of the secret `USERS_VARIABLE` (`private_files.py`). Raises `kvstore.StartupError`."""
+    return renewed_secret(USERS_VARIABLE, _secrets_in)
+
+
+def _secrets_in(text: str) -> list[str]:
+    words = text.split()
+    if len(words) > SIGNATURES_MAX or any(len(word) < _SECRET_BYTES_MIN for word in words):
+        raise kvstore.StartupError(
+            f"{USERS_VARIABLE} needs at most {SIGNATURES_MAX} secrets, one in each line, and each with at least "
+            f"{_SECRET_BYTES_MIN} characters"
+        )
+    return [_PREFIX + base64.b64encode(word.encode()).decode() for word in words]
 
 
 def sign(secrets: Sequence[str], message_id: str, body: bytes, now_s: float) -> dict[str, str]:

@@ -52,7 +52,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.shared.store.sealing import Personal
-from services.shared.store.sessions import session_ended, session_key
+from services.shared.store.sessions import session_ended, signed_out_key
 
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
 TEXT_CHARS_MAX: Final = 200  # enough to recognise a text
@@ -101,8 +101,9 @@ decode_entry: Final = msgspec.json.Decoder(AuditEntry).decode
 
 class StaffRequest(Struct, frozen=True):
     """A request of an account with the role staff or admin. `action` is the name of the endpoint, and `target` the
-    thing in its path: `orders/12`. It is empty if the path names none."""
+    thing in its path: `orders/12`. It is empty if the path names none. `service` has got the request."""
 
+    service: Service
     user_id: int
     session_id: str
     action: str
@@ -112,18 +113,17 @@ class StaffRequest(Struct, frozen=True):
     @property
     def signed_in(self) -> kvstore.Compare:
         """A comparison that holds until the session ends."""
-        key = session_key(self.user_id, self.session_id)
-        return kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0)
+        return kvstore.absent(signed_out_key(self.service, self.session_id))
 
     @property
     def session(self) -> kvstore.Range:
-        """The read of the session, for `check` after the transaction has failed."""
-        return kvstore.Range(session_key(self.user_id, self.session_id), keys_only=True)
+        """The read of the session's mark, for `check` after the transaction has failed."""
+        return kvstore.Range(signed_out_key(self.service, self.session_id), keys_only=True)
 
     @staticmethod
     def check(session: kvstore.RangeResult) -> None:
-        """Raise `Problem` `invalid_token` if the session was not found."""
-        if not session.records:
+        """Raise `Problem` `invalid_token` if the session has ended."""
+        if session.records:
             raise session_ended()
 
 

@@ -1,16 +1,19 @@
 """Recently ended sessions: their access tokens are refused, although these have not expired yet.
 
-| key, after `users/` | value |
+| key, below the service's prefix | value |
 |---|---|
-| `ended-session/{milliseconds, 16 digits}/{session}` | empty. A lease deletes it when the last token has expired |
+| `ended-session/{milliseconds, 16 digits}/{session}` | empty |
+| `ended-session/{milliseconds, 16 digits}/*{seconds}` | empty. Tokens from before that time are refused |
+| `signed-out/{session}` | empty. Transactions of staff compare it (`services/shared/store/sessions.py`) |
 
-The transaction that ends a session also writes this key. Every process that verifies tokens keeps a copy of the list.
+Each service has its own list. The user service writes it when it ends a session, and the order service when it gets the
+event. A lease deletes the keys when the last token has expired. Every process that verifies tokens keeps a copy.
 It reads the new keys every `POLL_EVERY_S`. So there is one small read every few seconds, and not one for each request.
 
 The time in a key comes from the clock of the process that ended the session. If that clock or the own one is wrong, the
 key may not look new. So each process reads the whole list once in `ALL_EVERY_S`.
 
-A process that ends a session refuses its tokens at once. All other processes refuse them within `AGE_MAX_S`. If the
+A process that writes a key refuses its tokens at once. All other processes refuse them within `AGE_MAX_S`. If the
 store cannot be reached for longer than that, no token is accepted. The requests would fail without the store in any
 case. If a clock is wrong by more than a minute, tokens are refused within `ALL_EVERY_S` and `AGE_MAX_S`.
 """
@@ -19,30 +22,44 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import kvstore
 from services.shared.store.ids import now_ms
+from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
+from services.shared.store.sessions import signed_out_key
 
-ENDED: Final = b"users/ended-session/"
 POLL_EVERY_S: Final = 5.0
 AGE_MAX_S: Final = 10.0
 ALL_EVERY_S: Final = 60.0
 # The clocks of two machines may differ by this much, and a key may be committed a little later than its time.
 _CLOCKS_DIFFER_MS: Final = 60_000
+_LEASE_FILLS_S: Final = 300.0
+_ALL: Final = "*"
 
 
-def ended_key(session_id: str, ended_ms: int) -> bytes:
-    return b"%b%016d/%b" % (ENDED, ended_ms, session_id.encode())
+def ended_of(service: Service) -> bytes:
+    return service.prefix + b"ended-session/"
+
+
+def ended_key(service: Service, session_id: str, ended_ms: int) -> bytes:
+    return b"%b%016d/%b" % (ended_of(service), ended_ms, session_id.encode())
 
 
 class EndedSessions:
     """This process's copy of the list. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, kept_s: float, clock_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, store: kvstore.Client, service: Service, kept_s: float, clock_s: Callable[[], float] = time.monotonic
+    ) -> None:
         """`kept_s` is how long after its end a session may still have tokens that have not expired."""
+        self.service = service
+        self.issued_since_s = 0
+        """Tokens that were issued before this time are refused, in seconds since 1970."""
         self._store = store
+        self._lease = SharedLease(store, kept_s, _LEASE_FILLS_S)
         self._kept_s = kept_s
         self._clock_s = clock_s
         self._ended: dict[str, float] = {}  # each with the time at which it was last seen, by `clock_s`
@@ -61,6 +78,21 @@ class EndedSessions:
             await self._load()
         return session_id in self._ended
 
+    async def marks(self, session_ids: Collection[str]) -> list[kvstore.Put]:
+        """Return the writes that end these sessions. Call `learn` after their transaction."""
+        lease, now = await self._lease.take(2 * len(session_ids)), now_ms()
+        pairs = ((ended_key(self.service, one, now), signed_out_key(self.service, one)) for one in session_ids)
+        return [kvstore.Put(key, b"", lease=lease) for keys in pairs for key in keys]
+
+    async def mark_of_all(self, issued_before_s: int) -> kvstore.Put:
+        """Return the write that refuses all tokens from before a time. Call `learn_all` after its transaction."""
+        key = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
+        return kvstore.Put(key, b"", lease=await self._lease.take())
+
+    def learn_all(self, issued_before_s: int) -> None:
+        """Refuse all tokens that were issued before a time, in seconds since 1970."""
+        self.issued_since_s = max(self.issued_since_s, issued_before_s)
+
     def learn(self, session_ids: Iterable[str]) -> None:
         """Add sessions that this process has just ended."""
         self._ended.update(dict.fromkeys(session_ids, self._clock_s()))
@@ -73,9 +105,14 @@ class EndedSessions:
             reads_all = began_s - self._loaded_all_at_s >= ALL_EVERY_S
             age_ms = 0 if reads_all else int((began_s - self._loaded_at_s) * 1000)
             since_ms = 0 if reads_all else now_ms() - _CLOCKS_DIFFER_MS - age_ms
-            start, end = b"%b%016d" % (ENDED, since_ms), kvstore.prefix_end(ENDED)
+            prefix = ended_of(self.service)
+            start, end = b"%b%016d" % (prefix, since_ms), kvstore.prefix_end(prefix)
             async for record in self._store.scan(start, end, keys_only=True):
-                self._ended[record.key.rpartition(b"/")[2].decode()] = began_s
+                name = record.key.rpartition(b"/")[2].decode()
+                if name.startswith(_ALL):
+                    self.learn_all(int(name.removeprefix(_ALL)))
+                else:
+                    self._ended[name] = began_s
             self._ended = {known: at_s for known, at_s in self._ended.items() if at_s > began_s - self._kept_s}
             self._loaded_at_s = began_s
             if reads_all:

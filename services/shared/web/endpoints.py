@@ -323,6 +323,7 @@ class Api:
                 raise _unknown_parameters(request)
             if call._caller is not None and call._caller.is_staff:
                 call.staff_if_any = StaffRequest(
+                    self._tokens.ended.service,
                     call._caller.user_id,
                     call._caller.session_id,
                     declared.handler.__name__,

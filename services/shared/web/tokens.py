@@ -27,6 +27,7 @@ from msgspec import Struct
 
 from services.shared.problems import Problem
 from services.shared.store.ids import parse_id
+from services.shared.store.owners import Service
 from services.shared.web.ended_sessions import EndedSessions
 from services.shared.web.public_keys import ALGORITHM, PublicKeys
 
@@ -65,6 +66,7 @@ class Caller(NamedTuple):
     role: Role
     session_id: str = ""  # empty for a service's own token
     good_until_s: float = math.inf  # by the clock of the process that verified the token
+    issued_s: float = math.inf
 
     @property
     def is_staff(self) -> bool:
@@ -93,7 +95,8 @@ class Tokens:
         self.audience = audience
         self._keys = keys
         self._clock_s = clock_s
-        self.ended = EndedSessions(keys.store, TOKEN_GONE_AFTER_S)
+        service = Service.USERS if audience is Audience.USERS else Service.ORDERS
+        self.ended = EndedSessions(keys.store, service, TOKEN_GONE_AFTER_S)
         self._verified: dict[str, Caller] = {}
         self._generation = 0
 
@@ -103,7 +106,8 @@ class Tokens:
         caller = self._verified.get(header or "")
         if caller is None or self._generation != self._keys.generation or self._keys.is_due:
             return None
-        return caller if self._clock_s() < caller.good_until_s and self.ended.surely_lacks(caller.session_id) else None
+        is_valid = self._clock_s() < caller.good_until_s and caller.issued_s >= self.ended.issued_since_s
+        return caller if is_valid and self.ended.surely_lacks(caller.session_id) else None
 
     async def verify(self, header: str | None) -> Caller:
         """Return the user that an Authorization header names. Raises `Problem`: status 401, or `keys_unavailable`."""
@@ -125,15 +129,18 @@ class Tokens:
         elif self._clock_s() >= caller.good_until_s:
             del self._verified[header]
             raise _refuse("token_expired", "Refresh your session, or sign in again")
-        if caller.session_id and await self.ended.has(caller.session_id):
+        if await self._has_ended(caller):
             raise _refuse("invalid_token", "The session of this token has ended; sign in again")
         return caller
 
     async def is_still_good(self, caller: Caller) -> bool:
         """Return whether the caller's token is still valid. A stream asks this from time to time."""
-        if self._clock_s() >= caller.good_until_s:
-            return False
-        return not (caller.session_id and await self.ended.has(caller.session_id))
+        return self._clock_s() < caller.good_until_s and not await self._has_ended(caller)
+
+    async def _has_ended(self, caller: Caller) -> bool:
+        if caller.session_id and await self.ended.has(caller.session_id):
+            return True
+        return caller.issued_s < self.ended.issued_since_s
 
     async def _verify(self, token: str) -> Caller:
         header = _header_of(token.partition(".")[0])
@@ -165,7 +172,7 @@ class Tokens:
         good_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= good_until_s:
             raise _refuse("token_expired", "Refresh your session, or sign in again")
-        return Caller(user_id, claims.role, claims.sid, good_until_s)
+        return Caller(user_id, claims.role, claims.sid, good_until_s, claims.iat)
 
 
 @lru_cache(maxsize=16)  # all tokens of one signing key have the same header

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from services.contracts.jobs import FORGET_CUSTOMER
+from services.orders.erasure import FORGET_CUSTOMER
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 

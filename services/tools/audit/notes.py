@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from services.contracts.jobs import FORGET_CUSTOMER
+from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.order.records import NOTES, Note, decode_order
 from services.shared.store.sealing import outline
 from services.tools.audit.findings import declare
@@ -34,7 +34,7 @@ async def check_notes(view: View, jobs: DurableJobs) -> int:
                 view.findings.add(ORPHAN, key, "an order with this id", "no such order")
             elif (order := view.decode(decode_order, record)) is not None:
                 customers[key] = order.user_id
-        erased = await view.get([b"users/erased-user/%d" % user_id for user_id in customers.values()], keys_only=True)
+        erased = await view.get([b"orders/erased-user/%d" % user_id for user_id in customers.values()], keys_only=True)
         for (key, user_id), mark in zip(customers.items(), erased, strict=True):
             if mark is not None and not jobs.has(FORGET_CUSTOMER, str(user_id)):
                 view.findings.add(ERASED_NOTES, key, f"no note, or a job {FORGET_CUSTOMER}/{user_id}", "a note")

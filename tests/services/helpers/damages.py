@@ -701,7 +701,7 @@ async def no_job_takes_an_erased_customers_address(it: Damaged) -> str:
 @damage("erased_notes")
 async def a_note_about_an_erased_customer(it: Damaged) -> str:
     order = await it.read(it.order("returned"))
-    await it.put(f"users/erased-user/{order['user_id']}", b"{}")
+    await it.put(f"orders/erased-user/{order['user_id']}", b"{}")
     return it.part("order-note", "returned")
 
 

@@ -24,9 +24,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
+from services.shared.events.delivery import Delivery
+from services.shared.events.signatures import new_secret
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from services.shared.store.sessions import session_key
 from services.shared.web.client_addresses import PROXIES, Proxies
 from services.shared.web.limits import Allowance
 from services.shared.web.logs import AccessLog
@@ -37,14 +38,16 @@ from services.users.app import create_app as create_users
 from services.users.credentials import read_user, write_user
 from services.users.erased_list import ErasedList
 from services.users.mailers import Mail
+from services.users.orders_service import ORDERS, orders_subscriber
 from services.users.passwords import Passwords
-from services.users.records import Session
+from services.users.records import EVENTS, Session, session_key
 from services.users.service import Settings, UserService
 from services.users.signing_keys import SigningKey, SigningKeys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program
 
 PASSWORD = "correct horse battery staple"
+_EVENTS_SECRET = new_secret()
 _numbers = itertools.count(1)
 
 
@@ -120,7 +123,7 @@ class Shop:
 
     `customer`, `staff` and `admin` return people with tokens but without accounts. That is enough for orders, and saves
     the time for hashing a password. `register` creates a real account. Staff also have a session, because their
-    requests need one."""
+    changes at the user service need one."""
 
     def __init__(
         self,
@@ -141,14 +144,22 @@ class Shop:
         self.clock, self.outbox = Clock(), Outbox()
         self._access_lines = io.BytesIO()
         self._access_log = AccessLog("tests", self._access_lines)
-        settings = Settings(mailer=self.outbox, allowance=allowance, clock_ms=self.clock.now_ms)
+        orders_socket = orders_socket or get_unused_port_socket("127.0.0.1")
+        self.secrets = [_EVENTS_SECRET]
+        """The secrets that sign the events of the user service to the order service."""
+        orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_secrets=self.secrets.copy)
+        subscriber = orders_subscriber(f"http://127.0.0.1:{orders_socket.getsockname()[1]}", self.secrets.copy)
+        settings = Settings(
+            mailer=self.outbox, allowance=allowance, subscribers=(subscriber,), clock_ms=self.clock.now_ms
+        )
+        self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))
         users = create_users(self.users_store, self._access_log, settings=settings)
         users_socket = get_unused_port_socket("127.0.0.1") if with_users else None
         users[PROXIES] = Proxies(["127.0.0.1"])  # so that tests can choose the address of a client
         self.users: TestClient[Any, Any] = TestClient(_server(users, users_socket))
         if users_socket is not None:
             users_url = f"http://127.0.0.1:{users_socket.getsockname()[1]}"
-            orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_url=users_url)
+            orders_settings = msgspec.structs.replace(orders_settings, users_url=users_url)
         orders = create_orders(self.orders_store, self._access_log, settings=orders_settings)
         self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
 
@@ -175,6 +186,10 @@ class Shop:
         await self.users.close()
         await self.orders.close()
         self._access_log.flush()
+
+    async def told_orders(self) -> None:
+        """Wait until the order service has acknowledged all events of the user service."""
+        assert await self._delivery.wait_acknowledged(ORDERS, None, PATIENCE_S)
 
     def access_log(self) -> bytes:
         """Return the lines of the access log so far, of both services."""
@@ -272,7 +287,7 @@ async def compare_erased(store: kvstore.Client, listed: Path) -> None:
     """Compare the store with the list of erased accounts, as the user service does regularly."""
     with closing(Passwords()) as passwords:
         service = UserService(store, passwords, Settings())
-        await ErasedList(store, service.erasure, listed).compare()
+        await ErasedList(store, service.erasure, service.sessions, listed).compare()
 
 
 def plain_headers(answer: ClientResponse) -> dict[str, str]:

@@ -25,11 +25,11 @@ from hypothesis.stateful import (
 )
 
 import kvstore
-from services.contracts.jobs import FORGET_CUSTOMER
 from services.contracts.orders import CaptureMode, LineItem
 from services.contracts.states import OrderState
 from services.orders import erasure
 from services.orders.actions import overview_of
+from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft, FullOrder, full_order, order_ranges

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from services.contracts.jobs import FORGET_CUSTOMER
+from services.orders.erasure import FORGET_CUSTOMER
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.cluster.harness import until

@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.contracts.jobs import FORGET_CUSTOMER
 from services.orders import erasure
-from services.orders.erasure import ADDRESS_ERASED
+from services.orders.erasure import ADDRESS_ERASED, FORGET_CUSTOMER
 from services.orders.order.records import Order, address_key, decode_order, order_key
 from services.shared.problems import PROBLEMS
 from services.shared.store.ids import now_ms

@@ -128,11 +128,18 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
 
         if has_keys:
             access_key(access, ADMIN)
+        to_orders = f"--orders-url=http://127.0.0.1:{orders_port}"
         # Before the demo has created the keys in the store, no service is ready.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (
             dev_cluster(tmp_path, base_port, *(("--admin-key", str(access / ADMIN)) if has_keys else ())) as addresses,
-            ServiceProcess("users", url(addresses, "users"), tmp_path, wait_for=wait_for) as users,
+            ServiceProcess(
+                "users",
+                url(addresses, "users"),
+                tmp_path,
+                to_orders,
+                wait_for=wait_for,
+            ) as users,
             ServiceProcess(
                 "sandbox-psp",
                 None,

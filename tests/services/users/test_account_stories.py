@@ -13,14 +13,13 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
-from services.shared.store.sessions import session_key
 from services.shared.web.paging import Page
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Caller, Role
 from services.shared.work import jobs
 from services.users import credentials, erasure, sessions
 from services.users.administration import UsersQuery
 from services.users.mail_jobs import TOKEN_TTL_S
-from services.users.records import ErasedUser
+from services.users.records import ErasedUser, session_key
 from tests.services.helpers.account_story import ADA, CAFE, HOME, AccountStory
 from tests.services.helpers.shop import PASSWORD
 
@@ -82,7 +81,7 @@ async def test_recovery(story: AccountStory) -> None:
 
 async def test_administration_and_erasure(story: AccountStory, store: kvstore.Client) -> None:
     do, ada, admin = story.do, story.ada, story.users.administration
-    by = StaffRequest(2, "desk", "", f"users/{ada}", CAFE)
+    by = StaffRequest(Service.USERS, 2, "desk", "", f"users/{ada}", CAFE)
     await store.put(session_key(by.user_id, by.session_id), b"{}")
     await do("An admin combines two filters", admin.page(UsersQuery(email=ADA, role=Role.STAFF)))
     assert await admin.page(UsersQuery(email=NEW_EMAIL)) == Page([], False, None)

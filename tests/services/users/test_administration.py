@@ -173,7 +173,7 @@ async def test_a_user_who_signs_in_while_being_blocked_gets_no_session(shop: Sho
 async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
-    assert await answer.json() == {"ended": 1}
+    assert await answer.json() == {"ended": 1, "orders_acknowledged": True}
     assert not await is_signed_in(shop, ada)
     answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
     assert await answer.json() == {"ended": 0}

@@ -7,13 +7,12 @@ from typing import Any
 
 import pytest
 
-from services.contracts.jobs import FORGET_CUSTOMER
+from services.orders.erasure import FORGET_CUSTOMER
 from services.shared.store.audit_log import origins_of
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key
 from services.shared.store.sealing import sealed_part
-from services.shared.store.sessions import sessions_of
 from services.shared.web.audit_api import AuditPages, AuditQuery
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
@@ -25,6 +24,7 @@ from services.users.records import (
     erased_key,
     known_key,
     mailed_of,
+    sessions_of,
     user_key,
 )
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem

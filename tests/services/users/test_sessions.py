@@ -12,11 +12,11 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.store.sessions import sessions_of
 from services.shared.web import tracing
-from services.shared.web.ended_sessions import AGE_MAX_S, ALL_EVERY_S, ENDED, POLL_EVERY_S, EndedSessions, ended_key
+from services.shared.web.ended_sessions import AGE_MAX_S, ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key, ended_of
 from services.shared.web.tokens import Role, Tokens
 from services.users.passwords import Passwords
+from services.users.records import sessions_of
 from services.users.sessions import GRACE_S, IDLE_S, LIFE_S, SESSIONS_MAX
 from services.users.signing_keys import SigningKeys
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
@@ -288,7 +288,7 @@ async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(3)))
     left = (await shop.store.range(prefix=sessions_of(ada.id))).records
     assert len(left) == SESSIONS_MAX
-    assert len((await shop.store.range(prefix=ENDED)).records) == 3
+    assert len((await shop.store.range(prefix=ended_of(Service.USERS))).records) == 3
 
 
 # --- how soon access tokens end with them -----------------------------------------------------------------------------
@@ -297,11 +297,11 @@ async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
 async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store: kvstore.Client) -> None:
     now_s = 100.0
     tokens, key = Tokens(SigningKeys(store)), await SigningKeys(store).current()
-    tokens.ended = EndedSessions(store, 600.0, lambda: now_s)
+    tokens.ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     header = f"Bearer {key.sign(7, Role.CUSTOMER, 'a' * 32)}"
     other = f"Bearer {key.sign(7, Role.CUSTOMER, 'b' * 32)}"
     assert (await tokens.verify(header)).session_id == "a" * 32
-    await store.put(ended_key("a" * 32, now_ms()), b"")  # as another process would do it
+    await store.put(ended_key(Service.ORDERS, "a" * 32, now_ms()), b"")  # as another process would do it
     now_s += POLL_EVERY_S - 0.1
     await tokens.verify(header)  # nothing is read within the interval, which saves that cost
     now_s += AGE_MAX_S - POLL_EVERY_S + 0.1
@@ -315,16 +315,17 @@ async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store:
 async def test_every_service_refuses_an_ended_sessions_token(shop: Shop) -> None:
     ada = await shop.register()
     assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
+    await shop.told_orders()
     await problem(await shop.orders.get("/v1/orders/7", headers=ada.headers), 401, "invalid_token")
 
 
 async def test_only_newly_ended_sessions_are_read_again(store: kvstore.Client) -> None:
     now_s = 100.0
-    ended = EndedSessions(store, 600.0, lambda: now_s)
-    await store.put(ended_key("old", now_ms() - 300_000), b"")
+    ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
+    await store.put(ended_key(Service.ORDERS, "old", now_ms() - 300_000), b"")
     assert await ended.has("old")
-    await store.put(ended_key("late", now_ms() - 299_000), b"")  # far in the past: right clocks do not differ that much
-    await store.put(ended_key("new", now_ms()), b"")
+    await store.put(ended_key(Service.ORDERS, "late", now_ms() - 299_000), b"")  # right clocks differ less
+    await store.put(ended_key(Service.ORDERS, "new", now_ms()), b"")
     now_s += AGE_MAX_S
     assert await ended.has("new")
     assert await ended.has("old")
@@ -334,9 +335,9 @@ async def test_only_newly_ended_sessions_are_read_again(store: kvstore.Client) -
 @pytest.mark.parametrize("wrong_by_h", [-24, 24])
 async def test_a_session_also_ends_if_a_clock_is_wrong_by_a_day(store: kvstore.Client, wrong_by_h: int) -> None:
     now_s = 100.0
-    ended = EndedSessions(store, 600.0, lambda: now_s)
+    ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     assert not await ended.has("a")
-    await store.put(ended_key("a", now_ms() + wrong_by_h * 3_600_000), b"")
+    await store.put(ended_key(Service.ORDERS, "a", now_ms() + wrong_by_h * 3_600_000), b"")
     now_s += ALL_EVERY_S
     assert await ended.has("a")
     now_s += AGE_MAX_S

@@ -15,7 +15,7 @@ from services.orders.catalogue.indexes import SKUS, WORDS_MAX, product_operation
 from services.orders.catalogue.records import PRODUCTS, Product, decode_product
 from services.orders.catalogue.words import WORD_CHARS_MAX, words_of
 from services.shared.store.audit_log import Origin, StaffRequest
-from services.shared.store.sessions import session_key
+from services.shared.store.owners import Service
 from tests.services.helpers.indexes import check_indexes
 from tests.services.helpers.shop import Person, Shop, problem
 
@@ -135,8 +135,7 @@ async def test_a_refused_change_leaves_the_indexes_as_they_were(shop: Shop) -> N
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_indexes_stay_correct_with_simultaneous_writers(store: kvstore.Client, seed: int) -> None:
     """Several writers, each with its own cache, change the same few products at random."""
-    by = StaffRequest(7, "s", "put_product", "", Origin("", "", ""))
-    await store.put(session_key(by.user_id, by.session_id), b"{}")
+    by = StaffRequest(Service.ORDERS, 7, "s", "put_product", "", Origin("", "", ""))
     chance = random.Random(seed)
     names = ("blue", "red", "cup", "mug", "big", "BIG", "Bïg", "small-cup")
     conflicts = 0

@@ -76,7 +76,7 @@ async def test_notes_end_with_the_customers_account(paid: PaidShop) -> None:
     of_another = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
     for order in (under_way, under_way, ended, of_another):
         await paid.did(paid.staff, f"{path_of(order)}/notes", {"text": TEXT})
-    await paid.shop.store.put(erased_key(Service.USERS, paid.buyer.id), b"{}")
+    await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
     await erased(paid)
     left = await paid.shop.store.range(prefix=NOTES)
     assert [record.key for record in left.records] == [note_key(of_another["id"], 1)]
@@ -90,7 +90,7 @@ async def test_a_note_that_is_overtaken_by_the_erasure_is_refused(
     order, encode = await paid.placed(), PersonalData.encode
 
     async def encode_slowly(self: PersonalData, record: Any, owner: int) -> bytes:
-        await paid.shop.store.put(erased_key(Service.USERS, paid.buyer.id), b"{}")
+        await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
         return await encode(self, record, owner)
 
     monkeypatch.setattr(PersonalData, "encode", encode_slowly)

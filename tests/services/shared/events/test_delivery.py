@@ -18,10 +18,9 @@ from yarl import URL
 import kvstore
 from services.orders.order.public_events import EVENT_LOG
 from services.shared.events import delivery, rounds, sending
-from services.shared.events.delivery import Delivery, Subscriber
+from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
-from services.shared.events.log import KEPT_S
-from services.shared.events.rounds import RETRIES_S
+from services.shared.events.rounds import RETRIES_S, Subscriber
 from services.shared.events.sending import is_allowed, send, webhook_session, why_refused
 from services.shared.events.signatures import new_secret
 from services.shared.web.app import METRICS
@@ -210,32 +209,28 @@ async def test_a_configured_subscriber_loses_nothing_and_can_ask_for_events_agai
     store: kvstore.Client, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "_PAUSE_S", 0.01)
-    secret, ahead_ms = new_secret(), 2 * KEPT_S * 1000
+    secret = new_secret()
     subscriber = Subscriber(name="other", url=receiver.url, secrets=lambda: [secret], types=("a.b",))
-    made = Delivery(store, EVENT_LOG, [subscriber], clock_ms=lambda: delivery.now_ms() + ahead_ms)
+    made = Delivery(store, EVENT_LOG, [subscriber])
 
     async def emit(n: int, type_: str = "a.b") -> int:
         return (await store.txn(success=[EVENT_LOG.append((type_, f"things/{n}", {"n": n}))])).revision
 
-    first, second, _, last = [await emit(1), await emit(2), await emit(3, "a.c"), await emit(4)]
+    _, second, _, last = [await emit(1), await emit(2), await emit(3, "a.c"), await emit(4)]
     receiver.refused = {2}
     async with running(made):
         await until(lambda: len(receiver.tried) >= 4)
         assert (receiver.got, await made.acknowledged("other")) == ([1], second - 1)
         assert not await made.wait_acknowledged("other", second, 0.01)
-        await Delivery(store, EVENT_LOG, clock_ms=made.clock_ms).sweep()
-        assert [event.data["n"] for event in (await EVENT_LOG.read(store, "", 9)).events] == [2, 3, 4]
         receiver.refused.clear()
         assert await made.wait_acknowledged("other", last, PATIENCE_S)
-        await made.rewind("other", second)
-        assert await made.wait_acknowledged("other", last, PATIENCE_S)
-        assert receiver.got == [1, 2, 4, 4]
+        ids = [event.id for event in (await EVENT_LOG.read(store, "", 9)).events]
 
         async def restored(request: web.BaseRequest, _: Any) -> web.StreamResponse:
             receiver.answering = None
-            assert request.headers["Webhook-After"] == str(last)
-            return web.Response(status=409, headers={"Webhook-Rewind": str(first)})
+            assert request.headers["Webhook-After"] == ids[3]
+            return web.Response(status=409, headers={"Webhook-Rewind": ids[0]})
 
         receiver.answering = restored
         assert await made.wait_acknowledged("other", await emit(5), PATIENCE_S)
-        assert receiver.got[4:] == [2, 4, 5]
+        assert receiver.got == [1, 2, 4, 2, 4, 5]

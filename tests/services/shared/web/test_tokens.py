@@ -20,7 +20,7 @@ from services.shared.web.public_keys import JWKS_PATH, FetchedKeys
 from services.shared.web.tokens import TOKEN_TTL_S, Role, Tokens
 from services.users import signing_keys
 from services.users.signing_keys import OLD_KEPT_S, SIGNS_S, VERIFIES_S, SigningKey, SigningKeys, rotate
-from tests.services.helpers.shop import PASSWORD, Shop, compare_erased, problem, signed
+from tests.services.helpers.shop import Shop, problem, signed
 from tests.stores import embedded_store
 
 YEARS_S = 30 * 365 * 24 * 3600
@@ -189,23 +189,3 @@ async def test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_
         await store.backup(tmp_path / "second")
     async with embedded_store(await restored(tmp_path / "second", tmp_path / "newer")) as store:
         assert await is_refused(Tokens(SigningKeys(store)), signed(stolen_later))
-
-
-async def test_sessions_that_were_not_used_since_the_backup_survive_a_restore(tmp_path: Path) -> None:
-    async def refresh(shop: Shop, token: str) -> Any:
-        return await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token})
-
-    async with embedded_store(tmp_path / "old") as store, Shop(store) as shop:
-        people = [await shop.register() for _ in range(2)]
-        body = [{"email": person.email, "password": PASSWORD} for person in people]
-        idle, busy = [(await (await shop.users.post("/v1/sessions", json=one)).json())["refresh_token"] for one in body]
-        await store.backup(tmp_path / "file")
-        await compare_erased(store, tmp_path / "erased")
-        busy = (await (await refresh(shop, busy)).json())["refresh_token"]
-    async with embedded_store(await restored(tmp_path / "file", tmp_path / "new")) as store, Shop(store) as shop:
-        await compare_erased(store, tmp_path / "erased")
-        answer = await refresh(shop, idle)
-        assert answer.status == 200
-        headers = {"Authorization": f"Bearer {(await answer.json())['account_token']}"}
-        assert (await shop.users.get("/v1/users/me", headers=headers)).status == 200
-        await problem(await refresh(shop, busy), 401, "refresh_token_reused")

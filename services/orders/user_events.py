@@ -1,0 +1,134 @@
+"""The inbox for the events of the user service. These are all that the order service knows of accounts.
+
+| event | is written, below `orders/` |
+|---|---|
+| `session.ended` | the session's marks (`services/shared/web/ended_sessions.py`) |
+| `session.all_ended` | the mark that refuses all older tokens |
+| `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
+
+Rules
+1. An event is believed only with a signature, and is applied by one transaction.
+2. An event is applied only if its mark is missing. So events may come twice, late, and in any order.
+3. An event of an unknown type is acknowledged, and has no effect.
+4. `orders/user-events` has the id of the event up to which none is missing. Each request names the last event that we
+   have acknowledged. If that is a later one, our store was restored, and the answer asks for the events in between.
+   The user service also asks while it has nothing to send (`services/shared/events/rounds.py`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+import kvstore
+from services.contracts import events
+from services.orders.erasure import FORGET_CUSTOMER
+from services.shared.events.envelope import Event, decode_event, is_event_id, is_not_before
+from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
+from services.shared.events.signatures import BadSignature, verify
+from services.shared.problems import Problem
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import erased_key
+from services.shared.store.records import write
+from services.shared.store.sessions import signed_out_key
+from services.shared.web.ended_sessions import EndedSessions
+from services.shared.web.endpoints import Call, post
+from services.shared.web.in_flight import read_body
+from services.shared.work import jobs
+
+POSITION: Final = b"orders/user-events"
+
+Data = events.SessionEnded | events.AllSessionsEnded | events.AccountErased
+_DATA: Final[dict[str, type[Data]]] = {
+    events.SESSION_ENDED: events.SessionEnded,
+    events.ALL_SESSIONS_ENDED: events.AllSessionsEnded,
+    events.ACCOUNT_ERASED: events.AccountErased,
+}
+
+
+class UserEventEndpoints:
+    def __init__(self, store: kvstore.Client, ended: EndedSessions, secrets: Callable[[], Sequence[str]]) -> None:
+        self._store = store
+        self._ended = ended
+        self._secrets = secrets
+
+    @post(
+        events.INBOX_PATH,
+        {204: None},
+        reads_token=False,
+        signed=True,
+        problems=("invalid_webhook", "events_missing", "body_timeout", "body_too_large"),
+    )
+    async def take_user_event(self, call: Call) -> web.Response:
+        """Receive an event of the user service
+
+        Only for the user service: the request must have its signature. If an event comes twice, the second one has no
+        effect.
+        """
+        event, data = self._checked(call.request, await read_body(call.request))
+        after = call.request.headers.get(AFTER_HEADER, "")
+
+        async def body(txn: kvstore.Transaction) -> str | None:
+            """Apply the event. Return our position if earlier events are missing."""
+            await self._apply(txn, data)
+            record = await txn.get(POSITION)
+            position = record.value.decode() if record is not None else NO_EVENT
+            if after != NO_EVENT and not is_event_id(after):
+                return None  # nobody says what came before this event
+            if not _has(position, after):
+                return position
+            if not _has(position, event.id):
+                txn.put(POSITION, event.id.encode())
+            return None
+
+        missing_after = await self._store.run_transaction(body)
+        if isinstance(data, events.SessionEnded):
+            self._ended.learn([data.session_id])
+        elif isinstance(data, events.AllSessionsEnded):
+            self._ended.learn_all(_issued_before_s(data))
+        if missing_after is not None:
+            detail = f"Send the events after the one in {REWIND_HEADER} again"
+            raise Problem("events_missing", detail, headers={REWIND_HEADER: missing_after})
+        return web.Response(status=204)
+
+    def _checked(self, request: web.Request, body: bytes) -> tuple[Event, Data | None]:
+        """Return the event, and its data if we know its type. Raises `Problem` `invalid_webhook`."""
+        try:
+            signed_id = verify(request.headers, self._secrets(), body, time.time())
+            event = decode_event(body)
+            kind = _DATA.get(event.type)
+            data = msgspec.convert(event.data, kind) if kind is not None else None
+        except BadSignature as error:
+            raise Problem("invalid_webhook", str(error)) from None
+        except (ValueError, RecursionError):
+            raise Problem("invalid_webhook", "The body is not an event, or its data does not fit its type") from None
+        if event.source != f"/{Service.USERS}" or event.id != signed_id or not is_event_id(event.id):
+            raise Problem("invalid_webhook", "This is not an event of the user service")
+        return event, data
+
+    async def _apply(self, txn: kvstore.Transaction, data: Data | None) -> None:
+        if isinstance(data, events.SessionEnded):
+            if await txn.get(signed_out_key(Service.ORDERS, data.session_id)) is None:
+                write(txn, await self._ended.marks([data.session_id]))
+        elif isinstance(data, events.AllSessionsEnded):
+            write(txn, [await self._ended.mark_of_all(_issued_before_s(data))])
+        elif isinstance(data, events.AccountErased):
+            mark = erased_key(Service.ORDERS, data.user_id)
+            if await txn.get(mark) is None:
+                due_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
+                job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), due_ms=due_ms, by_ms=by_ms)
+                write(txn, [kvstore.Put(mark, b""), job])
+
+
+def _has(position: str, event_id: str) -> bool:
+    """Return whether an inbox at this position has got the event."""
+    return event_id == NO_EVENT or (position != NO_EVENT and is_not_before(position, event_id))
+
+
+def _issued_before_s(data: events.AllSessionsEnded) -> int:
+    """Return the time of the event, but none in the future: a wrong clock must not lock everybody out."""
+    return min(data.ended_ms // 1000, int(time.time()))

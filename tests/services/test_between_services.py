@@ -1,0 +1,335 @@
+"""The order service learns of ended sessions and erasures by events: also after an outage, and after a restore."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+from aiohttp import ClientResponse, web
+from aiohttp.test_utils import RawTestServer
+
+import kvstore
+from kvstore.cli.main import run
+from services.contracts import events
+from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.user_events import POSITION
+from services.shared import private_files
+from services.shared.events import delivery, log, rounds
+from services.shared.events.delivery import Delivery
+from services.shared.events.records import SubscriberKeys, decode_progress
+from services.shared.events.signatures import USERS_VARIABLE, new_secret, sign, users_secrets, verify
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import erased_key
+from services.shared.store.records import encode
+from services.shared.store.sessions import signed_out_key
+from services.shared.web import ended_sessions
+from services.shared.web.tokens import Role
+from services.shared.work import jobs
+from services.users import orders_service
+from services.users.records import EVENTS, SESSIONS
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
+from tests.services.shared.events.test_delivery import running as delivering
+from tests.services.users.test_administration import block, give
+from tests.services.users.test_erasure import erase
+from tests.stores import embedded_store
+
+CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rounds, "_PAUSE_S", 0.02)
+    monkeypatch.setattr(delivery, "PING_EVERY_S", 0.05)
+    monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
+
+
+async def soon(condition: Callable[[], Awaitable[Any]]) -> None:
+    async def holds() -> bool:
+        return bool(await condition())
+
+    await until(holds, PATIENCE_S, "the events arrive", poll_s=0.01)
+
+
+async def restored(file: Path) -> Path:
+    directory = file.with_name(f"{file.name}-{time.monotonic_ns()}")
+    assert await asyncio.to_thread(run, ["restore", str(file), "--data-dir", str(directory)]) == 0
+    return directory
+
+
+def orders_again(shop: Shop, port: int, store: kvstore.Client) -> Shop:
+    """Return a new process of the order service, at the address that the user service of `shop` knows."""
+    listener = socket.create_server(("127.0.0.1", port))
+    return Shop(store, store_of_users=shop.store_of_users, with_users=False, orders_socket=listener)
+
+
+async def stop_orders(shop: Shop) -> int:
+    """Stop the order service, and return its port."""
+    port = shop.orders.port
+    assert port is not None
+    await shop.orders.close()
+    return port
+
+
+async def jobs_to_forget(store: kvstore.Client) -> list[str]:
+    found = (jobs.decode_job(one.value) for one in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records)
+    return [job.subject for job in found if job.kind == FORGET_CUSTOMER]
+
+
+async def revision_of(store: kvstore.Client) -> int:
+    return (await store.range(POSITION)).revision
+
+
+# --- the inbox --------------------------------------------------------------------------------------------------------
+
+
+def event_id(number: int) -> str:
+    return f"{number:019d}-0000-000-{number:x}"
+
+
+async def post(
+    shop: Shop,
+    number: int,
+    type_: str,
+    data: Any,
+    *,
+    after: str = "0",
+    secret: str = "",
+    age_s: float = 0,
+    **changed: Any,
+) -> ClientResponse:
+    name = event_id(number)
+    fields = {"specversion": "1.0", "id": name, "source": "/users", "type": type_, "subject": "users/7"}
+    body = encode({**fields, "time": "2026-01-01T00:00:00.000Z", "sequence": name[:-2], "data": data, **changed})
+    headers = {**sign([secret] if secret else shop.secrets, name, body, time.time() - age_s), "Webhook-After": after}
+    return await shop.orders.post(events.INBOX_PATH, data=body, headers=headers)
+
+
+def erasure(user_id: int) -> dict[str, int]:
+    return {"user_id": user_id, "tokens_gone_ms": now_ms() + 600_000, "addresses_until_ms": now_ms() + 700_000}
+
+
+async def test_forged_and_malformed_events_change_nothing(store: kvstore.Client) -> None:
+    async with Shop(store, with_users=False) as shop:
+        before, erased = await revision_of(store), events.ACCOUNT_ERASED
+        for answer in (
+            await shop.orders.post(events.INBOX_PATH, json={"type": erased, "data": erasure(7)}),
+            await post(shop, 1, erased, erasure(7), secret=new_secret()),
+            await post(shop, 1, erased, erasure(7), age_s=3600),
+            await post(shop, 1, erased, erasure(7), source="/orders"),
+            await post(shop, 1, erased, erasure(7), id=event_id(2)),
+            await post(shop, 1, erased, erasure(-7)),
+            await post(shop, 1, erased, [7]),
+            await post(shop, 1, events.SESSION_ENDED, {"user_id": 7, "session_id": "*9999999999"}),
+        ):
+            await problem(answer, 400, "invalid_webhook")
+        await problem(await post(shop, 1, erased, {**erasure(7), "more": "x" * 70_000}), 413, "body_too_large")
+        assert await revision_of(store) == before
+
+
+async def test_events_may_come_twice_out_of_order_and_with_unknown_types(store: kvstore.Client) -> None:
+    async with Shop(store, with_users=False) as shop:
+        ada, bob, erased = await shop.customer(), await shop.customer(), events.ACCOUNT_ERASED
+        await shop.stock(await shop.staff(), "cup", 5)
+        early = await post(shop, 3, erased, erasure(bob.id), after=event_id(2))
+        await problem(early, 409, "events_missing")
+        assert early.headers["Webhook-Rewind"] == "0"
+        assert (await post(shop, 1, erased, erasure(ada.id))).status == 204
+        assert (await post(shop, 2, "account.renamed", {"user_id": "?"}, after=event_id(1))).status == 204
+        assert (await post(shop, 3, erased, erasure(bob.id), after=event_id(2))).status == 204
+        before = await revision_of(store)
+        assert (await post(shop, 1, erased, erasure(ada.id))).status == 204
+        assert await revision_of(store) == before
+        assert sorted(await jobs_to_forget(store)) == sorted((str(ada.id), str(bob.id)))
+        await problem(await shop.order(ada, {"cup": 1}), 401, "invalid_token")
+
+        # A clock that is far ahead does not lock out those who sign in later.
+        assert (await post(shop, 4, events.ALL_SESSIONS_ENDED, {"ended_ms": 2 * now_ms()})).status == 204
+        assert (await shop.order(await shop.customer(), {"cup": 1})).status == 201
+
+
+def test_the_file_has_two_secrets_while_one_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(USERS_VARIABLE)
+    monkeypatch.setattr(private_files, "SECRETS", tmp_path)
+    old = users_secrets()()
+    file = tmp_path / USERS_VARIABLE
+    file.write_text(f"{'n' * 32}\n{file.read_text()}")
+    assert verify(sign(old, "id", b"", 0), users_secrets()(), b"", 0) == "id"
+    file.write_text("short")
+    with pytest.raises(kvstore.StartupError, match="at least 24 characters"):
+        users_secrets()
+
+
+# --- outages ----------------------------------------------------------------------------------------------------------
+
+
+async def test_answers_say_whether_orders_knows_and_it_is_told_later(
+    split_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = split_shop
+    admin, sam, ada = await shop.register(Role.ADMIN), await shop.register(Role.STAFF), await shop.register()
+    await shop.stock(sam, "cup", 5)
+
+    async def read(path: str) -> Any:
+        return await (await shop.users.get(path, headers=admin.at_users)).json()
+
+    port = await stop_orders(shop)
+    with monkeypatch.context() as patch:
+        patch.setattr(orders_service, "WAIT_S", 0.05)
+        for answer in (
+            await give(shop, admin, sam.id, "customer"),
+            await give(shop, admin, sam.id, "customer"),  # it changes nothing, and must not say that all is well
+            await block(shop, admin, sam.id),
+            await erase(shop, ada),
+        ):
+            assert (await answer.json())["orders_acknowledged"] is False
+    assert [one["id"] for one in (await read("/v1/waiting-erasures"))["data"]] == [ada.id]
+    assert (await read(f"/v1/erasures/{ada.id}"))["orders_acknowledged"] is False
+
+    monkeypatch.setattr(orders_service, "WAIT_S", PATIENCE_S)
+    async with orders_again(shop, port, shop.store) as back:
+        assert (await (await give(shop, admin, sam.id, "customer")).json())["orders_acknowledged"] is True
+        await problem(await back.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token")
+        await problem(await back.order(ada, {"cup": 1}), 401, "invalid_token")
+    assert (await read("/v1/waiting-erasures"))["data"] == []
+    assert (await read(f"/v1/erasures/{ada.id}"))["orders_acknowledged"] is True
+    assert await jobs_to_forget(shop.store) == [str(ada.id)]
+
+
+async def test_orders_restarts_and_sells_without_users_and_its_store(store: kvstore.Client, tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "users") as of_users, Shop(store, store_of_users=of_users) as shop:
+        sam, ada = await shop.register(Role.STAFF), await shop.register()
+        await shop.stock(sam, "cup", 5)
+    async with Shop(store, with_users=False) as alone:
+        await alone.stock(sam, "cup", 1)
+        assert (await alone.order(ada, {"cup": 6})).status == 201
+
+
+# --- restores ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("age_s", [0, 2 * log.KEPT_S], ids=["a new backup", "older than the log"])
+async def test_a_restored_order_service_gets_its_events_again(
+    second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, age_s: int
+) -> None:
+    async with embedded_store(tmp_path / "orders") as store, Shop(store, store_of_users=second_store) as shop:
+        admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
+        ada, bob = await shop.register(), await shop.register()
+        await erase(shop, bob)
+        await soon(lambda: store.get(erased_key(Service.ORDERS, bob.id)))
+        await store.backup(tmp_path / "backup")
+        await erase(shop, ada)
+        await soon(lambda: store.get(erased_key(Service.ORDERS, ada.id)))
+        await EVENTS.sweep(second_store, now_ms() + age_s * 1000)
+        if not age_s:
+            assert (await block(shop, admin, sam.id)).status == 200
+        await shop.told_orders()
+        port = await stop_orders(shop)
+        async with embedded_store(await restored(tmp_path / "backup")) as new, orders_again(shop, port, new):
+            await soon(lambda: new.get(erased_key(Service.ORDERS, ada.id)))
+            assert sorted(await jobs_to_forget(new)) == sorted((str(ada.id), str(bob.id)))
+            if not age_s:
+                await soon(lambda: new.get(signed_out_key(Service.ORDERS, _session_of(sam))))
+
+
+def _session_of(person: Person) -> str:
+    return str(jwt.decode(person.token, options={"verify_signature": False})["sid"])
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["two clusters", "one cluster"])
+async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
+    store: kvstore.Client, tmp_path: Path, is_shared: bool
+) -> None:
+    @asynccontextmanager
+    async def running(directory: Path) -> AsyncIterator[Shop]:
+        async with (
+            embedded_store(directory) as of_users,
+            Shop(of_users if is_shared else store, store_of_users=of_users) as shop,
+        ):
+            yield shop
+
+    listed = tmp_path / "erased"
+    async with running(tmp_path / "users") as shop:
+        ada, bob = await shop.register(), await shop.register()
+        signed_in = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
+        refresh = {"refresh_token": (await signed_in.json())["refresh_token"]}
+        await shop.store_of_users.backup(tmp_path / "backup")
+        eve = await shop.register()  # the backup has never heard of her
+        await shop.orders.close()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(orders_service, "WAIT_S", 0.0)
+            for person in (ada, eve):
+                assert (await erase(shop, person)).status == 200
+        await compare_erased(shop.store_of_users, listed)
+
+    async with running(await restored(tmp_path / "backup")) as shop:
+        await problem(await shop.users.post("/v1/sessions/refresh", json=refresh), 401, "invalid_refresh_token")
+        for _ in range(2):
+            await compare_erased(shop.store_of_users, listed)
+        assert (await shop.store_of_users.range(prefix=SESSIONS)).records == ()
+        await problem(await shop.users.get("/v1/users/me", headers=bob.at_users), 401, "invalid_token")
+        await shop.told_orders()
+        assert sorted(await jobs_to_forget(shop.store)) == sorted((str(ada.id), str(eve.id)))
+        assert len((await EVENTS.read(shop.store_of_users, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
+        # The event alone refuses older tokens, also if the order service still knows their key.
+        older = signed(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
+        await problem(await shop.orders.get("/v1/orders", headers={"Authorization": older}), 401, "invalid_token")
+        assert (await shop.orders.get("/v1/orders", headers=(await shop.sign_in(bob.email)).headers)).status == 200
+
+
+# --- an order service that means harm ---------------------------------------------------------------------------------
+
+
+async def test_the_answers_of_orders_cannot_keep_users_busy_or_fill_its_store(store: kvstore.Client) -> None:
+    got: list[str] = []
+
+    async def rewinding(request: web.BaseRequest) -> web.StreamResponse:
+        got.append((await request.json())["type"])
+        return web.Response(status=409, headers={"Webhook-Rewind": "x" * 1000})
+
+    async def rewinds() -> int:
+        record = await store.get(SubscriberKeys(Service.USERS, "orders").progress)
+        return decode_progress(record.value).rewinds if record is not None else 0
+
+    await store.txn(success=[EVENTS.append((events.SESSION_ENDED, "users/7", {}))])
+    await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", {}))])
+    clock, secret = Clock(), new_secret()
+    clock.stop()
+    async with RawTestServer(rewinding) as server:
+        subscriber = orders_service.orders_subscriber(str(server.make_url("")), lambda: [secret])
+        made = Delivery(store, EVENTS, [subscriber], clock_ms=clock.now_ms)
+        async with delivering(made):
+
+            async def has_to_wait() -> bool:
+                return await rewinds() == 4
+
+            await soon(has_to_wait)
+            clock.ahead_s = 2 * log.KEPT_S
+            await made.sweep()
+            assert (await store.range(prefix=EVENTS.prefix)).records == ()
+    assert got[:4] == [events.SESSION_ENDED] * 4
+    left = await EVENTS.read_lasting_too(store, "", 9, ())
+    assert [event.type for event in left.events] == [events.ACCOUNT_ERASED]
+
+
+async def test_a_backlog_of_sessions_without_valid_tokens_is_not_sent(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(log, "now_ms", lambda: now_ms() - 2 * 3_600_000)
+        ended = (events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": "old"})
+        for _ in range(3):
+            await store.txn(success=[EVENTS.append(*[ended] * 900)])
+        await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure(7)))])
+    async with Shop(store):
+        await soon(lambda: store.get(erased_key(Service.ORDERS, 7)))
+    assert await store.get(signed_out_key(Service.ORDERS, "old")) is None
