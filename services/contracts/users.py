@@ -21,6 +21,7 @@ class AccountBody(Struct, frozen=True):
 class AccountForStaffBody(AccountBody, frozen=True):
     is_blocked: bool
     blocked_reason: str
+    has_second_factor: bool
 
 
 class ChangedAccountBody(AccountForStaffBody, frozen=True):
@@ -33,7 +34,8 @@ class ChangedAccountBody(AccountForStaffBody, frozen=True):
 class SessionBody(Struct, frozen=True):
     """Tokens of a session. Send `account_token` to the user service, and `access_token` to all other services.
     `expires_in` says for how many seconds these two are valid, `refresh_expires_in` for how many the refresh token.
-    `role` is the role in the tokens."""
+    `role` is the role in the tokens. If `needs_second_factor` is true, it is that of a customer until the account
+    has enrolled one."""
 
     access_token: str
     account_token: str
@@ -44,6 +46,21 @@ class SessionBody(Struct, frozen=True):
     refresh_expires_in: int
     session_id: str
     role: Role
+    needs_second_factor: bool
+
+
+class SecondFactorBody(Struct, frozen=True):
+    is_enrolled: bool
+    recovery_codes_left: int
+
+
+class EnrolmentBody(Struct, frozen=True):
+    """A new second factor. Give an authenticator app the `secret`, or the `uri` as a QR code. Each recovery code can
+    stand once for a code of the app. The service never tells these again."""
+
+    secret: str
+    uri: str
+    recovery_codes: list[str]
 
 
 class SessionExport(Struct, frozen=True, rename={"refreshed_at": "last_used_at"}):

@@ -15,7 +15,7 @@ from services.pages.cluster.controls import Controls
 from services.pages.cluster.monitor import Monitor
 from services.pages.cluster.page import ClusterPage
 from services.pages.routing import Router
-from services.pages.shop import account, cart, orders, products, sign_in
+from services.pages.shop import account, cart, orders, products, second_factor, sign_in
 from services.pages.staff import audit, customers, overview
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
@@ -30,7 +30,19 @@ from services.shared.web.logs import AccessLog
 from services.shared.web.serve import CannotServe
 
 _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
-_PARTS = (products, cart, orders, sign_in, account, overview, staff_orders, staff_products, customers, audit)
+_PARTS = (
+    products,
+    cart,
+    orders,
+    sign_in,
+    account,
+    second_factor,
+    overview,
+    staff_orders,
+    staff_products,
+    customers,
+    audit,
+)
 
 
 def checked_site(

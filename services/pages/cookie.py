@@ -4,6 +4,9 @@ The cookie is encrypted and signed (Fernet), so the browser can neither read the
 keeps nothing. So any number of processes can serve one visitor, if they have the same secret.
 
 The secret may have several lines. The first one encrypts, and all decrypt. So it can be replaced without signing out.
+
+The secret makes no session. A cookie is worth only as much as the tokens in it, and only the user service makes these.
+So a thief of the secret also needs somebody's cookie.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ class SignedIn(Struct, frozen=True):
     account_token: str
     refresh_token: str
     expires_s: float
+    needs_second_factor: bool = False
 
 
 def _new_form_token() -> str:

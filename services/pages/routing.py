@@ -49,6 +49,7 @@ from services.shared.web.serve import is_loopback
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
+SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 300  # the receipt of a return has two for each of 100 lines
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; together they hold 64 MiB
@@ -213,7 +214,7 @@ def _check_who(page: Page, visit: Visit) -> None:
     if page.who is not Who.ANYONE and visit.user is None:
         raise Refusal("authentication_required", 401)
     if page.who is Who.STAFF and not visit.is_staff:
-        raise Refusal("forbidden", 403)
+        raise Refusal("needs_second_factor" if visit.user and visit.user.needs_second_factor else "forbidden", 403)
 
 
 async def _run(page: Page, visit: Visit) -> web.Response:
@@ -260,6 +261,8 @@ def _refusal_of(error: Exception, visit: Visit) -> Refusal:
 def _failure(visit: Visit, refusal: Refusal) -> web.Response:
     if refusal.code in _TOKEN_REFUSED:
         return redirect(f"/sign-in?next={quote(visit.link(), safe='/')}")
+    if refusal.code == "needs_second_factor":
+        return redirect(SECOND_FACTOR_PAGE)
     visit.away.clear()
     request_id = visit.request[NOTES].request_id
     view = View("failure.html", refusal=refusal, can_repeat=_can_repeat(visit, refusal), request_id=request_id)

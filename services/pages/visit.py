@@ -119,7 +119,14 @@ class Visit:
         """Remember the tokens that the user service has granted."""
         expires_s = time.time() + granted.expires_in
         tokens = granted.access_token, granted.account_token, granted.refresh_token
-        self.set_user(SignedIn(granted.user_id, granted.role, *tokens, expires_s))
+        self.set_user(SignedIn(granted.user_id, granted.role, *tokens, expires_s, granted.needs_second_factor))
+
+    def take_session(self, granted: SessionBody) -> None:
+        """Go on with a new session. The forms get a new token, because somebody else may know the old one."""
+        self.memory = Memory(
+            guest_cart=self.memory.guest_cart, cart_pieces=self.memory.cart_pieces, language=self.memory.language
+        )
+        self.take_tokens(granted)
 
     def forget_user(self) -> None:
         """Forget everything about the visitor, except for the language."""

@@ -35,9 +35,9 @@ from services.users.credentials import (
     wrong_password,
 )
 from services.users.email_index import email_key, owner_of
-from services.users.emails import checked_email, normalise_email
+from services.users.emails import checked_email
 from services.users.mail_jobs import NOTICE_PASSWORD, ask_for_mail
-from services.users.passwords import Passwords, check_password
+from services.users.passwords import Passwords
 from services.users.public_events import account_created
 from services.users.records import (
     EVENTS,
@@ -49,6 +49,7 @@ from services.users.records import (
     roles_of,
     user_key,
 )
+from services.users.second_factor import SecondFactors, without_second_factor
 from services.users.sessions import Granted, Sessions
 from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
 
@@ -66,6 +67,7 @@ class Accounts:
         store: kvstore.Client,
         passwords: Passwords,
         credentials: Credentials,
+        factors: SecondFactors,
         sessions: Sessions,
         throttle: Throttle,
         audit: AuditLog,
@@ -74,6 +76,7 @@ class Accounts:
         self._store = store
         self._passwords = passwords
         self._credentials = credentials
+        self._factors = factors
         self._sessions = sessions
         self._throttle = throttle
         self._audit = audit
@@ -88,12 +91,11 @@ class Accounts:
         """Create an account. Only the operator gives another role than customer, and knows who the owner is. Raises
         `Problem`: `email_taken`, `common_password`, `invalid_body`, `registration_throttled`."""
         email = checked_email(email)
-        check_password(password, normalise_email(email))
         address = await address_name(self._store, origin.address)
         counters = [AttemptCounter(REGISTRATION, address)] if address else []
         await self._throttle.count_attempt("registration_throttled", counters)
         # Hash the password even if the email is taken. So the response time does not tell whether an account exists.
-        password_hash = await self._passwords.hash(password)
+        password_hash = await self._passwords.hash_new(password, email)
         details = {} if role is Role.CUSTOMER else {"role": role.value}
         for _ in range(_ATTEMPTS_MAX):
             now = self._clock_ms()
@@ -125,11 +127,17 @@ class Accounts:
         raise RuntimeError(f"no free user id after {_ATTEMPTS_MAX} draws")
 
     async def sign_in(
-        self, email: str, password: str, origin: Origin, count_change: Callable[[int, Role], None]
+        self,
+        email: str,
+        password: str,
+        origin: Origin,
+        count_change: Callable[[int, Role], None],
+        code: str | None = None,
     ) -> Granted:
         """Begin a session. `count_change` is called if the password is right, and may raise to refuse: the throttle
         only limits wrong passwords, but every sign-in leaves entries in the audit log. Raises `Problem`:
-        `wrong_credentials`, `sign_in_throttled`, `account_blocked` (only if the password is right)."""
+        `wrong_credentials`, `sign_in_throttled`, and if the password is right: `account_blocked`, `code_required`,
+        `wrong_code`."""
         for _ in range(_ATTEMPTS_MAX):
             checked = await self._credentials.check(email, password, origin)
             try:
@@ -137,6 +145,7 @@ class Accounts:
                 if checked.user.is_blocked:
                     await self._audit.append(Action.SIGN_IN_BLOCKED, origin, checked.user.id)
                     raise Problem("account_blocked", "Ask the shop why")
+                await self._factors.check(checked.user, code, origin)
                 # A stored hash may have been made with older parameters.
                 is_outdated = self._passwords.outdated(checked.user.password_hash)
                 renewed = await self._passwords.hash(password) if is_outdated else ""
@@ -152,11 +161,13 @@ class Accounts:
     async def _open(self, checked: Checked, renewed_hash: str, origin: Origin) -> Granted | None:
         """Write all changes of a sign-in with one request. It compares everything that was read before the password was
         checked. If something has changed since, the same request reads it again for the next attempt. Returns None, and
-        changes nothing, if the account was blocked or has another password now."""
+        changes nothing, if the account was blocked, or has another password or second factor now."""
         user_id, seen, raised = checked.user.id, checked.seen, list(checked.raised)
         for attempt in range(1, _ATTEMPTS_MAX + 1):
             stored = seen.stored
             if stored is None or stored.user.is_blocked or stored.user.password_hash != checked.user.password_hash:
+                return None
+            if stored.user.second_factor_ms != checked.user.second_factor_ms:
                 return None
             opening = await self._sessions.opening(stored.user, seen.sessions.records, origin)
             details = {"session": opening.granted.session_id}
@@ -215,21 +226,23 @@ class Accounts:
         assert txn.result is not None
         return StoredUser(changed, txn.result.revision)
 
-    async def change_password(self, caller: Caller, old: str, new: str, origin: Origin) -> None:
-        """Set a new password, and end all other sessions. Raises `Problem`: `wrong_password`, `sign_in_throttled`,
-        `common_password`."""
+    async def change_password(self, caller: Caller, old: str, new: str, origin: Origin) -> Granted:
+        """Set a new password. Returns the session that replaces all others, also the caller's: somebody may have a copy
+        of its tokens. Raises `Problem`: `wrong_password`, `sign_in_throttled`, `common_password`."""
         checked = await self._credentials.confirm(caller.user_id, old, origin, "/old_password")
-        check_password(new, normalise_email(checked.user.email), "/new_password")
-        password_hash = await self._passwords.hash(new)
+        password_hash = await self._passwords.hash_new(new, checked.user.email, "/new_password")
 
-        async def body(txn: kvstore.Transaction) -> list[str]:
+        async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
             stored = await read_user(self._store, txn, caller.user_id)
             if not self._credentials.still_holds(txn, checked, stored):
                 raise wrong_password("/old_password")  # the password was changed meanwhile
-            action = Action.PASSWORD_CHANGED
-            return await self.set_password(txn, stored.user, password_hash, action, origin, keep=caller.session_id)
+            granted = await self._sessions.successor(txn, stored.user, caller, origin)
+            action, keep = Action.PASSWORD_CHANGED, granted.session_id
+            return granted, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
 
-        self._sessions.forget(await self._store.run_transaction(body))
+        granted, ended = await self._store.run_transaction(body)
+        self._sessions.forget(ended)
+        return granted
 
     async def set_password(
         self,
@@ -316,6 +329,8 @@ async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
         admins = await txn.range(prefix=roles_of(Role.ADMIN), limit=2, keys_only=True)
         if admins.count < 2:
             raise Problem("last_admin", "Make someone else an admin first")
+    if role is Role.CUSTOMER:
+        user = without_second_factor(txn, user)
     txn.delete(role_key(user.role, user.id))
     txn.put(role_key(role, user.id), b"")
     return msgspec.structs.replace(user, role=role)

@@ -28,7 +28,7 @@ from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.web.tokens import Role
 from services.users.accounts import move_role
 from services.users.audit_log import Action
-from services.users.credentials import read_user, write_user
+from services.users.credentials import Checked, Credentials, read_user, write_user
 from services.users.email_index import find_account
 from services.users.records import (
     NEWEST,
@@ -37,6 +37,7 @@ from services.users.records import (
     user_key,
     user_of_index,
 )
+from services.users.second_factor import SecondFactors
 from services.users.sessions import Sessions, check_session
 
 # The roles, from the fewest rights to the most.
@@ -55,7 +56,16 @@ class UsersQuery(PageQuery, frozen=True):
 class Administration:
     """Finds accounts, changes roles, and blocks accounts. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, sessions: Sessions, audit: AuditLog) -> None:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        credentials: Credentials,
+        factors: SecondFactors,
+        sessions: Sessions,
+        audit: AuditLog,
+    ) -> None:
+        self._credentials = credentials
+        self._factors = factors
         self._store = store
         self._sessions = sessions
         self._audit = audit
@@ -76,12 +86,14 @@ class Administration:
         values = [record.value for record in found if record is not None]
         return [user for user in await personal_data(self._store, Service.USERS).decode_all(User, values) if user.email]
 
-    async def change_role(self, user_id: int, role: Role, by: StaffRequest) -> User:
+    async def change_role(self, user_id: int, role: Role, password: str, by: StaffRequest) -> User:
         """Give an account another role, and end its sessions. Raises `Problem`: `not_found`, `last_admin`,
-        `email_not_confirmed`, or `account_blocked` if a blocked account would become an admin's."""
+        `email_not_confirmed`, or `account_blocked` if a blocked account would become an admin's. `password` is the
+        admin's own: see `_confirm`."""
+        checked = await self._confirm(by, password)
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
-            await check_session(txn, by.user_id, by.session_id)
+            await self._check_confirmed(txn, by, checked)
             before = (await read_user(self._store, txn, user_id)).user
             if before.role is role:
                 return before, []
@@ -95,6 +107,19 @@ class Administration:
             details = {"from": before.role.value, "to": role.value}
             await self._record(txn, by, Action.ROLE_CHANGED, user_id, details)
             return user, await self._sessions.secure(txn, user_id)
+
+        return self._done(await self._store.run_transaction(body))
+
+    async def reset_second_factor(self, user_id: int, password: str, by: StaffRequest) -> User:
+        """Remove the second factor of somebody else's account, and end its sessions. Raises `Problem`: `not_found`,
+        `own_account`, and those of `_confirm`."""
+        if user_id == by.user_id:
+            raise Problem("own_account", "Ask another admin, or enrol again with a recovery code")
+        checked = await self._confirm(by, password)
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            await self._check_confirmed(txn, by, checked)
+            return await self._factors.reset(txn, user_id, by.origin, by.user_id, by.target)
 
         return self._done(await self._store.run_transaction(body))
 
@@ -142,6 +167,19 @@ class Administration:
         changed = await self._store.run_transaction(body)
         self._done(changed)
         return len(changed[1])
+
+    async def _confirm(self, by: StaffRequest, password: str) -> Checked:
+        """Check the admin's password. So a stolen session cannot give its thief lasting rights. Raises `Problem`:
+        `wrong_password`, `sign_in_throttled`, `invalid_token`."""
+        async with self._store.transaction() as txn:  # an ended session must not be able to try passwords
+            await check_session(txn, by.user_id, by.session_id)
+        return await self._credentials.confirm(by.user_id, password, by.origin, "/password")
+
+    async def _check_confirmed(self, txn: kvstore.Transaction, by: StaffRequest, checked: Checked) -> None:
+        """Let `txn` succeed only while the admin's session lasts. A new password would have ended it."""
+        await check_session(txn, by.user_id, by.session_id)
+        if checked.pair is not None:
+            txn.delete(checked.pair.key)
 
     async def _record(
         self,

@@ -7,7 +7,7 @@ from functools import partial
 from aiohttp import web
 
 from services.contracts.addresses import AddressInput
-from services.contracts.users import AccountBody, AddressBody, ErasureBody
+from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody
 from services.shared.problems import Problem, field_problem
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
@@ -16,6 +16,7 @@ from services.shared.web.client_addresses import origin_of
 from services.shared.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
 from services.shared.web.etags import check_match, etag, tagged_response
 from services.shared.web.paging import Page, PageQuery
+from services.users.api_sessions import session_answer
 from services.users.audit_log import ActivityBody, read_activity
 from services.users.bodies import (
     AcceptedBody,
@@ -75,6 +76,7 @@ class MyAccountApi:
         self._accounts = service.accounts
         self._recovery = service.recovery
         self._postal = service.postal
+        self._keys = service.keys
         self._log = service.log
         self._erasure = service.erasure
         self._orders = service.orders
@@ -108,18 +110,19 @@ class MyAccountApi:
 
     @post(
         "/v1/users/me/password",
-        {204: None},
+        {200: SessionBody},
         access=Access.SIGNED_IN,
         problems=(*_PASSWORD_PROBLEMS, "common_password"),
     )
     async def change_password(self, call: Call, body: PasswordInput) -> web.Response:
         """Change your password
 
-        This session continues. All others end, and within ten seconds their access tokens are refused.
+        All sessions end, also this one, because somebody may have a copy of its tokens. Go on with the new session in
+        the answer. If the answer is lost, sign in with the new password.
         """
         origin = origin_of(call.request)
-        await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
-        return web.Response(status=204)
+        granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
+        return await session_answer(call, self._keys, granted, 200)
 
     @post(
         "/v1/users/me/email",

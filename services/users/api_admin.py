@@ -8,11 +8,11 @@ from services.contracts.users import AccountForStaffBody, ChangedAccountBody, Er
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 from services.shared.web.answers import json_response
-from services.shared.web.endpoints import Access, Call, delete, get, put
+from services.shared.web.endpoints import Access, Call, delete, get, post, put
 from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page, PageQuery
 from services.users.administration import UsersQuery
-from services.users.bodies import BlockInput, EndedBody, RoleInput
+from services.users.bodies import AdminsPassword, BlockInput, EndedBody, RoleInput
 from services.users.credentials import no_account
 from services.users.records import User, encode
 from services.users.service import UserService
@@ -48,7 +48,7 @@ class AdminApi:
         "/v1/users/{id}/role",
         {200: ChangedAccountBody},
         access=Access.ADMIN,
-        problems=("last_admin", "account_blocked", "email_not_confirmed"),
+        problems=("last_admin", "account_blocked", "email_not_confirmed", "wrong_password", "sign_in_throttled"),
     )
     async def change_role(self, call: Call, id: Id, body: RoleInput) -> web.Response:
         """Give an account a role
@@ -59,7 +59,21 @@ class AdminApi:
         To give somebody more rights, their email must be confirmed: they have set their password with a token from a
         mail. Otherwise a stranger may have registered with their email, and would get the rights.
         """
-        return await self._changed(await self._administration.change_role(id, body.role, call.staff))
+        return await self._changed(await self._administration.change_role(id, body.role, body.password, call.staff))
+
+    @post(
+        "/v1/users/{id}/second-factor-reset",
+        {200: ChangedAccountBody},
+        access=Access.ADMIN,
+        problems=("own_account", "wrong_password", "sign_in_throttled"),
+    )
+    async def reset_second_factor(self, call: Call, id: Id, body: AdminsPassword) -> web.Response:
+        """Reset somebody's second factor
+
+        This is for staff who have lost their phone and their recovery codes. Make sure first that the owner is asking:
+        whoever knows the password can enrol the next one. All sessions of the account end.
+        """
+        return await self._changed(await self._administration.reset_second_factor(id, body.password, call.staff))
 
     @put("/v1/users/{id}/block", {200: ChangedAccountBody}, access=Access.ADMIN, problems=("admin_account",))
     async def block(self, call: Call, id: Id, body: BlockInput) -> web.Response:

@@ -1,4 +1,4 @@
-"""Endpoints for sessions, and for recovery by mail: a new password, and the confirmation of a new email."""
+"""Endpoints for sessions, the second factor, and recovery by mail: a new password, or a new email."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Meta
 
 import kvstore
-from services.contracts.users import SessionBody, SessionItem, SessionList
+from services.contracts.users import EnrolmentBody, SecondFactorBody, SessionBody, SessionItem, SessionList
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of
@@ -20,9 +20,11 @@ from services.shared.web.public_keys import JWKS_PATH, KeySet
 from services.shared.web.tokens import TOKEN_TTL_S, Audience
 from services.users.bodies import (
     AcceptedBody,
+    CodeInput,
     Credentials,
     EmailConfirmation,
     EndedBody,
+    EnrolmentInput,
     RefreshInput,
     ResetInput,
     ResetRequest,
@@ -33,6 +35,7 @@ from services.users.sessions import GRACE_S, Granted
 from services.users.signing_keys import SigningKeys
 
 SessionId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+_FACTOR = "/v1/users/me/second-factor"
 
 
 class SessionsApi:
@@ -46,7 +49,7 @@ class SessionsApi:
         "/v1/sessions",
         {201: SessionBody},
         reads_token=False,
-        problems=("wrong_credentials", "sign_in_throttled", "account_blocked"),
+        problems=("wrong_credentials", "sign_in_throttled", "account_blocked", "code_required", "wrong_code"),
     )
     async def sign_in(self, call: Call, body: Credentials) -> web.Response:
         """Sign in
@@ -54,9 +57,11 @@ class SessionsApi:
         Send the account token to this service, and the access token to all others. Both are valid for ten minutes. The
         refresh token is valid for thirty days, and can be used once. The answer does not tell whether the email or the
         password was wrong. The service ignores an Authorization header.
+
+        An account with a second factor also needs `code`. Sessions of staff and admins end after twelve hours.
         """
         origin = origin_of(call.request)
-        granted = await self._accounts.sign_in(body.email, body.password, origin, call.count_change)
+        granted = await self._accounts.sign_in(body.email, body.password, origin, call.count_change, body.code)
         return await session_answer(call, self._keys, granted, 201)
 
     @post(
@@ -144,6 +149,49 @@ async def session_answer(call: Call, keys: SigningKeys, granted: Granted, status
     return json_response(encode(body), status)
 
 
+class SecondFactorApi:
+    def __init__(self, service: UserService) -> None:
+        self._factors = service.factors
+        self._keys = service.keys
+
+    @get(_FACTOR, {200: SecondFactorBody}, access=Access.SIGNED_IN, problems=("forbidden", "not_found"))
+    async def read_second_factor(self, call: Call) -> web.Response:
+        """Read whether you have a second factor
+
+        Only staff and admins can have one.
+        """
+        return json_response(encode(await self._factors.status(call.caller.user_id)))
+
+    @post(
+        _FACTOR,
+        {200: EnrolmentBody},
+        access=Access.SIGNED_IN,
+        problems=("forbidden", "not_found", "wrong_password", "sign_in_throttled", "code_required", "wrong_code"),
+    )
+    async def begin_enrolment(self, call: Call, body: EnrolmentInput) -> web.Response:
+        """Begin to enrol a second factor
+
+        Nothing changes until this session confirms it, within half an hour. Then it replaces the present second factor
+        and its recovery codes.
+        """
+        begun = await self._factors.begin(call.caller, body.password, body.code, origin_of(call.request))
+        return json_response(encode(begun))
+
+    @post(
+        f"{_FACTOR}/confirmation",
+        {200: SessionBody},
+        access=Access.SIGNED_IN,
+        problems=("no_enrolment", "wrong_code", "not_found"),
+    )
+    async def confirm_enrolment(self, call: Call, body: CodeInput) -> web.Response:
+        """Turn a second factor on with its first code
+
+        All sessions end. Go on with the new session in the answer, whose tokens have your role.
+        """
+        granted = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
+        return await session_answer(call, self._keys, granted, 200)
+
+
 class RecoveryApi:
     def __init__(self, service: UserService) -> None:
         self._recovery = service.recovery
@@ -166,7 +214,7 @@ class RecoveryApi:
     async def reset_password(self, call: Call, body: ResetInput) -> web.Response:
         """Set a new password with the token from the mail
 
-        All sessions end. Within ten seconds, their access tokens are refused.
+        All sessions end. Within ten seconds, their access tokens are refused. A second factor stays.
         """
         await self._recovery.reset(body.token, body.password, origin_of(call.request))
         return web.Response(status=204)

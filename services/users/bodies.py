@@ -21,12 +21,15 @@ NewPassword = Annotated[
     Meta(
         min_length=PASSWORD_CHARS_MIN,
         max_length=PASSWORD_CHARS_MAX,
-        description="Very common passwords are refused, and so is the email itself.",
+        description="Passwords that are easy to guess are refused, such as `Password1!` or the email itself.",
         examples=["correct horse battery staple"],
     ),
 ]
 # The rules for new passwords do not apply here: a password that breaks them is wrong, but not malformed.
 GivenPassword = Annotated[str, Meta(max_length=1000, examples=["correct horse battery staple"])]
+Code = Annotated[
+    str, Meta(max_length=40, description="The code of your authenticator app, or a recovery code.", examples=["123456"])
+]
 GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
 Age = Annotated[int, Meta(ge=0, le=150, examples=[36])]
@@ -43,6 +46,18 @@ class Registration(RequestBody, frozen=True):
 class Credentials(RequestBody, frozen=True):
     email: GivenEmail
     password: GivenPassword
+    code: Code | None = None
+
+
+class EnrolmentInput(RequestBody, frozen=True):
+    """`code` is one of the present second factor, if the account has one."""
+
+    password: GivenPassword
+    code: Code | None = None
+
+
+class CodeInput(RequestBody, frozen=True):
+    code: Code
 
 
 class RefreshInput(RequestBody, frozen=True):
@@ -94,8 +109,17 @@ class ErasureInput(RequestBody, frozen=True):
     password: GivenPassword
 
 
+class AdminsPassword(RequestBody, frozen=True):
+    """`password` is your own."""
+
+    password: GivenPassword
+
+
 class RoleInput(RequestBody, frozen=True):
+    """`password` is your own."""
+
     role: Role
+    password: GivenPassword
 
 
 class BlockInput(RequestBody, frozen=True):

@@ -56,8 +56,13 @@ from services.shared.store.owners import Service
     "--orders-url", envvar="ORDERS_URL", default="http://127.0.0.1:8002", show_default=True,
     help="Address of the order service, which is told of ended sessions and erased accounts.",
 )  # fmt: skip
+@click.option(
+    "--second-factor/--no-second-factor", default=True, show_default=True,
+    help="Demand a second factor of staff and admins. Turn this off only for a demo or for tests.",
+)  # fmt: skip
 def main(
     orders_url: str,
+    second_factor: bool,
     mailer: str | None,
     mail_directory: str,
     history_hours: int,
@@ -98,6 +103,7 @@ def main(
     )
     settings = Settings(
         mailer=load_mailer(mailer) if mailer else FileMailer(mail_directory),
+        demands_second_factor=second_factor,
         retention=retention,
         erased_list=erased_list,
         subscribers=(orders_subscriber(orders_url, users_secrets()),) if orders_url else (),
@@ -144,17 +150,36 @@ def create_staff(
     print_done(f"{role} account {uvloop.run(create())} for {email}")
 
 
+@main.command("reset-second-factor")
+@endpoints_option("users", Service.USERS)
+@click.option("--email", required=True)
+def reset_second_factor(endpoints: str, email: str) -> None:
+    """Remove the second factor of an account, and end its sessions.
+
+    This is for the last admin, who has lost the phone and the recovery codes. Then the password is enough to enrol a
+    new one.
+    """
+
+    async def reset() -> int:
+        from services.users.service import reset_second_factor as remove
+
+        async with connect_service(endpoints, is_command=True) as store:
+            return (await remove(store, email)).id
+
+    print_done(f"Account {uvloop.run(reset())} has no second factor now. Sign in, and enrol a new one.")
+
+
 @main.command("rotate-keys")
 @endpoints_option("users", Service.USERS)
 @click.option(
     "--drop-old",
     is_flag=True,
-    help="Refuse tokens of the old keys at once. Use this if somebody may have stolen a key.",
+    help="Refuse tokens of the old keys within a minute. Use this if somebody may have stolen a key.",
 )
 def rotate_keys(endpoints: str, drop_old: bool) -> None:
     """Sign access tokens with a new key.
 
-    Tokens of older keys stay valid until they expire, after about ten minutes. Then the older keys are deleted.
+    Tokens of older keys stay valid until they expire, after about ten minutes.
     """
 
     async def rotated() -> str:

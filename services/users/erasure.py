@@ -64,6 +64,7 @@ from services.users.records import (
     mailed_of,
     newest_key,
     role_key,
+    second_factor_key,
     secured_key,
     sessions_of,
     user_key,
@@ -120,7 +121,7 @@ class AccountExport(AccountForStaffBody, frozen=True):
 
 class ExportBody(Struct, frozen=True):
     """All data about you. If `activity_is_complete` is false, `/v1/users/me/activity` has more entries. The password
-    and the tokens are left out, because the service only has hashes of them."""
+    and the tokens are left out, because the service only has hashes of them. So is the secret of a second factor."""
 
     exported_at: Timestamp
     account: AccountExport
@@ -234,6 +235,7 @@ class Erasure:
             role_key(user.role, user_id),
             known_key(user_id),
             secured_key(user_id),
+            second_factor_key(user_id),
         ):
             txn.delete(key)
         await txn.delete_range(prefix=addresses_of(user_id))

@@ -59,6 +59,8 @@ RESET: Final = "password-reset"
 CONFIRM_EMAIL: Final = "email-change"
 NOTICE_PASSWORD: Final = "password-changed"  # noqa: S105  # a kind of mail, not a secret
 NOTICE_EMAIL: Final = "email-changed"
+NOTICE_FACTOR: Final = "second-factor-changed"
+NOTICE_CODES: Final = "wrong-codes"
 
 TOKEN_TTL_S: Final = 1800  # long enough to find the mail, and no longer
 WANTED_S: Final = 1800  # a mail that could not be sent for half an hour is dropped: nobody waits for it any more
@@ -88,6 +90,16 @@ _TEXTS: Final = {
         "Your password was changed",
         "Hello,\n\nyour password was changed, and your other devices were signed out. If it was not you, ask "
         "for a new password now.\n",
+    ),
+    NOTICE_FACTOR: _Text(
+        "Your second factor was changed",
+        "Hello,\n\nthe second factor of your account was set up or reset. If you did not expect this, tell an admin "
+        "now.\n",
+    ),
+    NOTICE_CODES: _Text(
+        "Somebody may know your password",
+        "Hello,\n\nsomebody has tried your password with several wrong codes. If it was not you, change your "
+        "password now.\n",
     ),
     NOTICE_EMAIL: _Text(
         "Your email address was changed",
@@ -153,7 +165,7 @@ class Mailing:
 
     async def _may_send(self, mail: Mail) -> bool:
         """Count a notice, and return whether the mailbox may still get it."""
-        if mail.kind not in (NOTICE_PASSWORD, NOTICE_EMAIL):
+        if mail.kind in (RESET, CONFIRM_EMAIL):
             return True
         try:
             counter = AttemptCounter(MAIL_NOTICE, await account_name(self._store, mailbox_of(mail.to)))

@@ -1,10 +1,12 @@
 """Passwords: the rules for new ones, and their argon2id hashes.
 
-The rules are those of OWASP ASVS 5, chapter 6: 8 to 128 characters of any kind, but none of the most common passwords.
+The rules are those of OWASP ASVS 5, chapter 6: 8 to 128 characters of any kind, but none that is easy to guess. The
+library zxcvbn estimates that: it knows leaked passwords, words, names, dates, keyboard patterns, and their variants.
 Hashes are argon2id with 19 MiB and two passes.
 
-Hashing takes some 25 ms of one core on purpose. So it runs in a few threads, and at most `HASHING_MAX` passwords wait
-for them. Any more are refused with `overloaded`. Otherwise sign-ins could take all cores and all memory.
+Hashing takes some 25 ms of one core on purpose, and an estimate at most as long. So both run in a few threads, and at
+most `HASHING_MAX` passwords wait for them. Any more are refused with `overloaded`. Otherwise sign-ins could take all
+cores and all memory.
 
 For an unknown email, the service verifies a hash all the same (`verify_nobody`). So the response time does not tell
 whether an account exists.
@@ -14,14 +16,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import secrets
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from argon2 import PasswordHasher, Type
 from argon2.exceptions import InvalidHashError, VerificationError, VerifyMismatchError
-from zxcvbn.frequency_lists import FREQUENCY_LISTS  # type: ignore[import-untyped]
+from zxcvbn import matching, zxcvbn  # type: ignore[import-untyped]
 
 from services.shared.problems import Problem, field_problem
 
@@ -34,10 +38,15 @@ _THREADS: Final = min(4, os.cpu_count() or 1)
 # With two threads, the last of 64 waits 0.8 s. If it took longer, people would press the button again.
 HASHING_MAX: Final = 64
 
-# zxcvbn's list of 30,000 leaked passwords, without those that are too short for us. 11,611 remain.
-_COMMON: Final[frozenset[str]] = frozenset(
-    password for password in FREQUENCY_LISTS["passwords"] if len(password) >= PASSWORD_CHARS_MIN
-)
+# Eight random characters need this many. The throttle of an account allows a million guesses in a year.
+GUESSES_MIN: Final = 10**8
+# The cost of an estimate grows with the square of the length. So only the beginning of a password counts.
+_ESTIMATED_CHARS_MAX: Final = 32
+# zxcvbn tries each combination of the signs that may stand for letters, which takes seconds for a crafted password. It
+# has no argument for that table. With only the usual signs, there are only a few combinations.
+matching.L33T_TABLE.clear()
+matching.L33T_TABLE.update(a=["4", "@"], e=["3"], i=["1", "!"], l=["1"], o=["0"], s=["$", "5"], t=["7"])
+_ESTIMATING: Final = threading.Lock()  # zxcvbn keeps the words of the email in a global variable
 
 T = TypeVar("T")
 
@@ -50,18 +59,12 @@ def check_length(password: str) -> None:
         raise field_problem("/password", "invalid_value", wanted)
 
 
-def check_password(password: str, email: str, pointer: str = "/password") -> None:
-    """Check that a new password is neither common nor the email. Its length was checked before. Raises `Problem`
-    `common_password`."""
-    folded = password.casefold()
-    if folded in _COMMON or len(set(folded)) == 1:
-        raise field_problem(
-            pointer, "common_password", "This password is among the most common ones", problem="common_password"
-        )
-    if folded in (email.casefold(), email.casefold().partition("@")[0]):
-        raise field_problem(
-            pointer, "common_password", "The password must differ from the email", problem="common_password"
-        )
+def is_weak(password: str, email: str) -> bool:
+    """Return whether a password is easy to guess, for somebody who knows the email."""
+    email, beginning = email.lower(), password[:_ESTIMATED_CHARS_MAX]
+    own = [text[:_ESTIMATED_CHARS_MAX] for text in (email, email.partition("@")[0], *re.findall(r"\w+", email))]
+    with _ESTIMATING:
+        return bool(zxcvbn(beginning, own)["guesses"] < GUESSES_MIN)
 
 
 class Passwords:
@@ -78,6 +81,14 @@ class Passwords:
     async def start(self) -> None:
         """Prepare `verify_nobody`. Call it before the process serves requests."""
         self._nobody = await self.hash(secrets.token_urlsafe(24))
+
+    async def hash_new(self, password: str, email: str, pointer: str = "/password") -> str:
+        """Return the hash of a password that somebody has chosen. Its length was checked before. Raises `Problem`
+        `common_password`."""
+        if await self._run(lambda: is_weak(password, email)):
+            advice = "Choose a password that is harder to guess, such as three or four unrelated words"
+            raise field_problem(pointer, "common_password", advice, problem="common_password")
+        return await self.hash(password)
 
     async def hash(self, password: str) -> str:
         return await self._run(lambda: self._hasher.hash(password))

@@ -16,6 +16,8 @@
 | `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
+| `second-factor/{user}` | `SecondFactor`: see `second_factor.py` | at a reset, with the role, or at erasure |
+| `enrolment/{user}` | `SecondFactor` that is not confirmed yet | when the account is secured |
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `ended-session/…`, `signed-out/…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
@@ -75,6 +77,22 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     blocked_reason: Personal[str] = ""
     password_changed_ms: int = 0
     is_email_confirmed: bool = False
+    second_factor_ms: int = 0  # when the present one was enrolled, or 0
+
+    @property
+    def has_second_factor(self) -> bool:
+        return self.second_factor_ms > 0
+
+
+class SecondFactor(Struct, frozen=True, tag_field="v", tag=1):
+    """The secret of an authenticator app, and the hashes of unused recovery codes. `session_id` is the session that
+    began the enrolment. `used_step` is the time step of the newest code that was accepted."""
+
+    secret: Personal[str]
+    recovery_hashes: Personal[tuple[str, ...]]
+    created_ms: int
+    session_id: str
+    used_step: int = 0
 
 
 class StoredUser(Struct, frozen=True):
@@ -211,10 +229,18 @@ def former_email_key(user_id: int, mail_id: str) -> bytes:
     return b"users/former-email/%d/%b" % (user_id, mail_id.encode())
 
 
+def second_factor_key(user_id: int) -> bytes:
+    return b"users/second-factor/%d" % user_id
+
+
+def enrolment_key(user_id: int) -> bytes:
+    return b"users/enrolment/%d" % user_id
+
+
 def secured_key(user_id: int) -> bytes:
     return b"users/secured/%d" % user_id
 
 
 def secret_hash(secret: str) -> str:
-    """Return a hash of a secret that has 256 random bits. Such a secret needs no salt and no slow hash."""
+    """Return a hash of a secret that has at least 80 random bits. Such a secret needs no salt and no slow hash."""
     return hashlib.sha256(secret.encode()).hexdigest()

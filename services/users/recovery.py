@@ -48,7 +48,7 @@ from services.users.mail_jobs import (
     notice_to_former_email,
     split_token,
 )
-from services.users.passwords import Passwords, check_password
+from services.users.passwords import Passwords
 from services.users.records import (
     NOBODY,
     EmailChange,
@@ -117,8 +117,7 @@ class Recovery:
         async with self._store.transaction() as reading:
             await self._check_token(reading, user_id, key, RESET)
             owner = await self._user(reading, user_id)
-        check_password(new, normalise_email(owner.email))
-        password_hash = await self._passwords.hash(new)
+        password_hash = await self._passwords.hash_new(new, owner.email)
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await self._check_token(txn, user_id, key, RESET)

@@ -12,6 +12,7 @@ import kvstore
 from services.shared.events.delivery import Delivery
 from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks
+from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -25,6 +26,7 @@ from services.users.address_list import PostalAddresses
 from services.users.administration import Administration
 from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import Credentials
+from services.users.email_index import find_account
 from services.users.erasure import FORGET_KIND, Erasure, Retention
 from services.users.mail_jobs import KIND, Mailing
 from services.users.mailers import FileMailer, Mailer
@@ -32,6 +34,7 @@ from services.users.orders_service import OrdersService
 from services.users.passwords import Passwords
 from services.users.records import EVENTS, NOBODY, User
 from services.users.recovery import Recovery
+from services.users.second_factor import SecondFactors
 from services.users.sessions import Sessions
 from services.users.signing_keys import SigningKeys, rotate
 from services.users.throttle import Throttle
@@ -44,6 +47,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     of `erased_list.py`. Without it, another process has to keep the list. `subscribers` are the shop's own services
     that get events. Subscriptions may have internal addresses only in `webhook_networks`. `clock_ms` is for tests."""
 
+    demands_second_factor: bool = True  # of staff and admins
     mailer: Mailer = FileMailer(MAIL_DIRECTORY)
     retention: Retention = Retention()
     allowance: Allowance | None = None
@@ -65,14 +69,19 @@ class UserService:
         self.delivery = Delivery(store, EVENTS, settings.subscribers, settings.webhook_networks, clock_ms)
         self.orders = OrdersService(store, self.delivery)
         throttle = Throttle(store, clock_ms)
-        self.sessions = Sessions(store, tokens, self.audit, clock_ms)
+        self.sessions = Sessions(
+            store, tokens, self.audit, clock_ms, demands_second_factor=settings.demands_second_factor
+        )
         credentials = Credentials(store, passwords, throttle, self.audit)
-        self.accounts = Accounts(store, passwords, credentials, self.sessions, throttle, self.audit, clock_ms)
+        self.factors = SecondFactors(store, credentials, self.sessions, throttle, self.audit, clock_ms)
+        self.accounts = Accounts(
+            store, passwords, credentials, self.factors, self.sessions, throttle, self.audit, clock_ms
+        )
         self.recovery = Recovery(
             store, passwords, credentials, self.accounts, self.sessions, throttle, self.audit, clock_ms
         )
         self.postal = PostalAddresses(store, self.audit, clock_ms)
-        self.administration = Administration(store, self.sessions, self.audit)
+        self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
         mailing = Mailing(store, settings.mailer, throttle, clock_ms)
         self.worker = Worker(store, Service.USERS, {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity})
@@ -87,6 +96,17 @@ async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:
         write(txn, await audit.puts(Action.KEYS_ROTATED, OPERATOR, NOBODY, details))
 
     return await rotate(store, drop_old=drop_old, also=record)
+
+
+async def reset_second_factor(store: kvstore.Client, email: str) -> User:
+    """Remove the second factor of an account, and end its sessions. Raises `Problem` `not_found`."""
+    user_id = await find_account(store, email)
+    if user_id is None:
+        raise Problem("not_found", "No account has this email")
+    with closing(Passwords()) as passwords:
+        factors = UserService(store, passwords, Settings()).factors
+        user, _ = await store.run_transaction(lambda txn: factors.reset(txn, user_id, OPERATOR, NOBODY))
+    return user
 
 
 async def create_staff(

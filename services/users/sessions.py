@@ -17,7 +17,7 @@ A session ends when
 - its owner signs out
 - the account is secured
 - a refresh token is reused
-- it was not refreshed for `IDLE_S`, or it began `LIFE_S` ago
+- it was not refreshed for `IDLE_S`, or it began `LIFE_S` ago. For staff and admins that is `STAFF_LIFE_S`
 - the store is restored from a backup
 - its owner has more than `SESSIONS_MAX`, and this one was refreshed the longest ago
 
@@ -26,8 +26,8 @@ the end by the event `session.ended`.
 
 Securing an account
 `secure` ends everything that somebody else may still hold of the account: the sessions, mailed tokens, and a change of
-the email that waits for its confirmation. It is part of each transaction that changes the password, the email or the
-role, that blocks or erases the account, or that ends all sessions.
+the email that waits for its confirmation. It is part of each transaction that changes the password, the email, the
+second factor or the role, that blocks or erases the account, or that ends all sessions.
 
 It also writes the record `secured/{user}`. A request for a mail keeps the revision of this record, and so does the
 token in the mail. The token is good only as long as the revision is the same. So a mail that is sent late brings
@@ -57,7 +57,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
 from services.shared.store.sessions import session_ended
-from services.shared.web.tokens import Role, Tokens
+from services.shared.web.tokens import Caller, Role, Tokens
 from services.users.audit_log import Action
 from services.users.records import (
     EVENTS,
@@ -66,6 +66,7 @@ from services.users.records import (
     Session,
     User,
     email_change_key,
+    enrolment_key,
     mailed_of,
     outline_session,
     outline_user,
@@ -78,6 +79,7 @@ from services.users.records import (
 
 IDLE_S: Final = 30 * 24 * 3600
 LIFE_S: Final = 365 * 24 * 3600
+STAFF_LIFE_S: Final = 12 * 3600  # a long working day
 GRACE_S: Final = 10  # a client that lost an answer asks again within its timeout
 SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to end them all in one transaction
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # ours have 83 at most
@@ -88,13 +90,14 @@ _DELETES_MAX: Final = 1000  # a transaction may have 1,024 operations
 
 
 class Granted(Struct, frozen=True):
-    """The answer to the client. `refresh_token` is not stored anywhere."""
+    """The answer to the client. `refresh_token` is not stored anywhere. `role` is the one for the tokens."""
 
     user_id: int
     role: Role
     session_id: str
     refresh_token: str
     expires_ms: int
+    needs_second_factor: bool
 
 
 class Opening(NamedTuple):
@@ -108,7 +111,16 @@ class Opening(NamedTuple):
 class Sessions:
     """Begins, refreshes and ends sessions. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, tokens: Tokens, audit: AuditLog, clock_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        tokens: Tokens,
+        audit: AuditLog,
+        clock_ms: Callable[[], int],
+        *,
+        demands_second_factor: bool,
+    ) -> None:
+        self._demands_second_factor = demands_second_factor
         self._store = store
         self._tokens = tokens
         self._audit = audit
@@ -117,17 +129,18 @@ class Sessions:
 
     # --- for the caller's transaction ---------------------------------------------------------------------------------
 
-    async def opening(self, user: User, others: Sequence[kvstore.Record], origin: Origin) -> Opening:
+    async def opening(self, user: User, others: Sequence[kvstore.Record], origin: Origin, began_ms: int = 0) -> Opening:
         """Prepare a new session, and end the oldest ones if the user has too many. `others` must be all present
-        sessions of the user. So the caller's transaction has to check that there are no others."""
+        sessions of the user. So the caller's transaction has to check that there are no others. If the session
+        replaces another one, `began_ms` is the beginning of that."""
         now = self._clock_ms()
         family, secret = secrets.token_urlsafe(16), secrets.token_urlsafe(32)
         session = Session(
             _session_id(family),
             user.id,
+            began_ms or now,
             now,
-            now,
-            now + IDLE_S * 1000,
+            _end_ms(user, began_ms or now, now),
             secret_hash(secret),
             "",
             "",
@@ -142,7 +155,18 @@ class Sessions:
         lease = await self._lease.take()
         value = await personal_data(self._store, Service.USERS).encode(session, user.id)
         operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=lease))
-        return Opening(_granted(user, session, family, secret), stale, operations)
+        return Opening(self._granted(user, session, family, secret), stale, operations)
+
+    async def successor(self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin) -> Granted:
+        """Begin a session within `txn` that has new tokens, but lives no longer than the caller's. Then call `secure`,
+        and keep only the new one. Raises `Problem` `invalid_token` if the caller's session has ended."""
+        record = await _session_in(txn, user.id, caller.session_id)
+        present = outline_session(record.value) if record is not None else None
+        if present is None or self._clock_ms() >= present.expires_ms:
+            raise session_ended()
+        opening = await self.opening(user, (), origin, present.created_ms)
+        write(txn, [one for one in opening.operations if isinstance(one, kvstore.Put)])  # it ends no other session
+        return opening.granted
 
     async def secure(self, txn: kvstore.Transaction, user_id: int, keep: str = "") -> list[str]:
         """Secure an account: see above. The session `keep` goes on. Returns the ids of the ended sessions: pass them to
@@ -153,12 +177,18 @@ class Sessions:
         txn.put(secured_key(user_id), b"")
         # These are of no use any more, and hold personal data.
         txn.delete(email_change_key(user_id))
+        txn.delete(enrolment_key(user_id))
         await txn.delete_range(prefix=mailed_of(user_id))
         return ended
 
     def forget(self, ended: list[str]) -> None:
         """Refuse the access tokens of these sessions from now on, in this process. Call it after their transaction."""
         self._tokens.ended.learn(ended)
+
+    def _granted(self, user: User, session: Session, family: str, secret: str) -> Granted:
+        needs = self._demands_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
+        token = f"{user.id}.{family}.{secret}"
+        return Granted(user.id, Role.CUSTOMER if needs else user.role, session.id, token, session.expires_ms, needs)
 
     async def _end(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
         if session_ids:
@@ -190,13 +220,13 @@ class Sessions:
             if now >= session.expires_ms:
                 raise _invalid()
             if hmac.compare_digest(secret_hash(secret), session.token_hash):
-                session, successor = _rotated(session, secret, origin, now)
+                session, successor = _rotated(user, session, secret, origin, now)
                 value = await personal_data(self._store, Service.USERS).encode(session, user_id)
                 txn.put(record.key, value, lease=await self._lease.take())
-                return _granted(user, session, family, successor)
+                return self._granted(user, session, family, successor)
             is_previous = hmac.compare_digest(secret_hash(secret), session.previous_hash)
             if is_previous and now <= session.refreshed_ms + GRACE_S * 1000:
-                return _granted(user, session, family, _successor(secret, session.nonce))
+                return self._granted(user, session, family, _successor(secret, session.nonce))
             await self._end(txn, user_id, [session_id])
             write(txn, await self._audit.puts(Action.REFRESH_REUSED, origin, user_id, {"session": session_id}, actor=0))
             return None
@@ -295,13 +325,13 @@ def _successor(secret: str, nonce: str) -> str:
     return base64.urlsafe_b64encode(made).decode().rstrip("=")
 
 
-def _rotated(session: Session, secret: str, origin: Origin, now: int) -> tuple[Session, str]:
+def _rotated(user: User, session: Session, secret: str, origin: Origin, now: int) -> tuple[Session, str]:
     nonce = secrets.token_hex(32)
     successor = _successor(secret, nonce)
     rotated = msgspec.structs.replace(
         session,
         refreshed_ms=now,
-        expires_ms=min(now + IDLE_S * 1000, session.created_ms + LIFE_S * 1000),
+        expires_ms=_end_ms(user, session.created_ms, now),
         token_hash=secret_hash(successor),
         previous_hash=secret_hash(secret),
         nonce=nonce,
@@ -311,9 +341,9 @@ def _rotated(session: Session, secret: str, origin: Origin, now: int) -> tuple[S
     return rotated, successor
 
 
-def _granted(user: User, session: Session, family: str, secret: str) -> Granted:
-    token = f"{user.id}.{family}.{secret}"
-    return Granted(user.id, user.role, session.id, token, session.expires_ms)
+def _end_ms(user: User, began_ms: int, now_ms: int) -> int:
+    """Return when a session ends, unless it is refreshed. A new role ends all sessions, so none keeps a longer life."""
+    return min(now_ms + IDLE_S * 1000, began_ms + (LIFE_S if user.role is Role.CUSTOMER else STAFF_LIFE_S) * 1000)
 
 
 def _invalid() -> Problem:

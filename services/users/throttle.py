@@ -65,10 +65,12 @@ class Rule(NamedTuple):
 # Anybody may mistype a password five times. Then pauses grow from 1 s to 15 minutes, which allows some 100 guesses a
 # day.
 SIGN_IN_PAIR: Final = Rule("sign-in-account-address", 5, 600.0, 1.0, 900.0)
-# From all addresses together: 2,880 guesses a day. None of the 11,611 most common passwords is allowed.
+# From all addresses together: 2,880 guesses a day. A new password has to withstand 100 million.
 SIGN_IN_ACCOUNT: Final = Rule("sign-in-account", 30, 60.0, 1.0, 30.0)
 # Many people share the address of an office or a mobile carrier, but they do not mistype 100 passwords in an hour.
 SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
+# Some 100 guesses a day, each with a chance of three in a million. The owner is warned by mail long before that helps.
+SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
 # A stranger can send at most some 50 mails a day to a mailbox. Every mail has a token that works for as long as the
 # longest pause. So somebody who keeps asking for mails in the owner's name does not lock the owner out.
@@ -77,7 +79,8 @@ MAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 MAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
 MAIL_ADDRESS: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
 
-for _rule in (SIGN_IN_PAIR, SIGN_IN_ACCOUNT, SIGN_IN_ADDRESS, REGISTRATION, MAIL_ACCOUNT, MAIL_NOTICE, MAIL_ADDRESS):
+_OF_SIGN_INS: Final = SIGN_IN_PAIR, SIGN_IN_ACCOUNT, SIGN_IN_ADDRESS, SECOND_FACTOR
+for _rule in (*_OF_SIGN_INS, REGISTRATION, MAIL_ACCOUNT, MAIL_NOTICE, MAIL_ADDRESS):
     assert _rule.level_max * _rule.leak_s <= _KEPT_S, _rule.name
 
 
@@ -152,6 +155,7 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
     ]
     for counter in (
         AttemptCounter(SIGN_IN_ACCOUNT, name),
+        AttemptCounter(SECOND_FACTOR, str(user_id)),
         AttemptCounter(MAIL_ACCOUNT, mailbox),
         AttemptCounter(MAIL_ACCOUNT, f"to-{mailbox}"),
         AttemptCounter(MAIL_ACCOUNT, f"user-{user_id}"),

@@ -68,8 +68,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/web/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
         "services/shared/web/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
         "services/shared/web/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
+        "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
         "kvstore/protocol/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
     ),
+    "unknown-keys": ("services/shared/web/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
     "endless-work": ("kvstore/test_work.py", "costs/test_slice.py"),
     "own-root": (
         "kvstore/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
@@ -108,6 +110,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "forged-token": (
         "services/shared/web/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
         "services/shared/web/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",
+        "services/shared/web/test_tokens.py::test_public_keys_make_no_tokens",
         "services/shared/web/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
     ),
     "stored-secrets": (
@@ -129,6 +132,22 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_throttle.py::test_a_guesser_locks_out_only_the_own_address",
         "services/users/test_throttle.py::test_one_address_over_many_accounts",
         "services/users/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
+    ),
+    "copied-cookie": (
+        "services/pages/test_second_factor.py::test_a_copied_cookie_ends_with_the_password",
+        "services/users/test_recovery.py::test_a_password_change_ends_all_sessions_and_begins_a_new_one",
+    ),
+    "staff-password": (
+        "services/users/test_second_factor.py::test_a_password_alone_gives_no_rights_of_staff",
+        "services/users/test_second_factor.py::test_guesses_of_codes_are_throttled_from_all_addresses",
+        "services/users/test_second_factor.py::test_another_phone_needs_a_code_of_the_old_one",
+    ),
+    "seen-code": ("services/users/test_second_factor.py::test_no_code_is_accepted_twice",),
+    "staff-mailbox": ("services/users/test_second_factor.py::test_the_mailbox_does_not_get_around_the_second_factor",),
+    "admin-session": (
+        "services/users/test_second_factor.py::test_a_stolen_session_of_an_admin_changes_no_role",
+        "services/users/test_second_factor.py::test_only_another_admin_or_the_operator_resets_it",
+        "services/users/test_second_factor.py::test_sessions_of_staff_end_after_hours_whatever_they_do",
     ),
     "known-secret": ("services/shared/test_secrets.py",),
     "ended-secret": (

@@ -18,7 +18,16 @@ from tests.services.users.test_administration import block, give
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 # Changes that are not commands. All others are guarded by `idempotency.py`.
-GUARDED_ALONE = {"put_product", "put_picture", "delete_picture", "change_role", "block", "unblock", "end_sessions_of"}
+GUARDED_ALONE = {
+    "put_product",
+    "put_picture",
+    "delete_picture",
+    "change_role",
+    "reset_second_factor",
+    "block",
+    "unblock",
+    "end_sessions_of",
+}
 
 
 @pytest.fixture
@@ -49,6 +58,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await give(other, mallory, ada.id, "admin"),
         await give(other, mallory, mallory.id, "admin"),
         await block(other, mallory, ada.id),
+        await users.post(f"{of_ada}/second-factor-reset", json={"password": "x"}, headers=mallory.at_users),
         await users.delete(f"{of_ada}/block", headers=mallory.at_users),
         await users.delete(f"{of_ada}/sessions", headers=mallory.at_users),
         await users.get("/v1/users", headers=mallory.at_users),

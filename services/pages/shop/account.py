@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 
 from services.contracts.orders import OrderBody
-from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionList
+from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.orders import ID, saved_addresses
@@ -82,7 +82,7 @@ async def change_profile(visit: Visit) -> None:
 
 async def change_password(visit: Visit) -> None:
     body = {name: visit.password(name) for name in ("old_password", "new_password")}
-    await visit.users.send("POST", f"{_ME}/password", body)
+    visit.take_session((await visit.users.send("POST", f"{_ME}/password", body)).decoded(SessionBody))
     visit.say(N_("Your password is changed. Your other devices are signed out."))
 
 

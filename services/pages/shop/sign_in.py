@@ -10,7 +10,7 @@ from aiohttp import web
 from services.contracts.users import SessionBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
-from services.pages.routing import Page, redirect
+from services.pages.routing import SECOND_FACTOR_PAGE, Page, redirect
 from services.pages.shop.cart import users_cart
 from services.pages.visit import Visit, own_address
 from services.pages.wording import N_
@@ -29,7 +29,7 @@ async def show_recovery(visit: Visit) -> View:
 
 
 async def sign_in(visit: Visit) -> str:
-    credentials = {"email": visit.text("email"), "password": visit.password()}
+    credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
     granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
     lines = visit.memory.guest_cart
     visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
@@ -37,6 +37,8 @@ async def sign_in(visit: Visit) -> str:
     visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
     with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
         await visit.optional(visit.orders, users_cart(visit))
+    if granted.needs_second_factor:
+        return SECOND_FACTOR_PAGE
     return own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
 
 

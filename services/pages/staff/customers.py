@@ -72,8 +72,15 @@ def _say(visit: Visit, reply: Reply, done: str) -> None:
 
 
 async def change_role(visit: Visit) -> None:
-    reply = await visit.users.send("PUT", _path(visit, "/role"), {"role": visit.text("role")})
+    reply = await visit.users.send(
+        "PUT", _path(visit, "/role"), {"role": visit.text("role"), "password": visit.password()}
+    )
     _say(visit, reply, N_("The role is changed."))
+
+
+async def reset_second_factor(visit: Visit) -> None:
+    reply = await visit.users.send("POST", _path(visit, "/second-factor-reset"), {"password": visit.password()})
+    _say(visit, reply, N_("The second factor is reset. All devices of this account are signed out."))
 
 
 async def block(visit: Visit) -> None:
@@ -91,7 +98,13 @@ async def end_sessions(visit: Visit) -> None:
     _say(visit, reply, N_("All devices of this account are signed out."))
 
 
-_ACTIONS: Final = {"role": change_role, "block": block, "unblock": unblock, "sign-out": end_sessions}
+_ACTIONS: Final = {
+    "role": change_role,
+    "reset-factor": reset_second_factor,
+    "block": block,
+    "unblock": unblock,
+    "sign-out": end_sessions,
+}
 PAGES: Final = [
     Page("/staff/customers", show_customers, Who.STAFF),
     Page(f"/staff/customers/{ID}", show_customer, Who.STAFF, _ACTIONS),

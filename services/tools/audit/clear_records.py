@@ -16,7 +16,7 @@ from services.shared.store.sealing import is_clear
 from services.tools.audit.findings import declare
 from services.tools.audit.view import View
 from services.users.email_index import EMAILS
-from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, Session, User
+from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, SecondFactor, Session, User
 from services.users.signing_keys import SIGNING_KEYS, KeyRing
 
 IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
@@ -30,6 +30,8 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     b"users/mailed/": MailedToken,
     b"users/email-change/": EmailChange,
     b"users/former-email/": EmailChange,
+    b"users/second-factor/": SecondFactor,
+    b"users/enrolment/": SecondFactor,
     SIGNING_KEYS: KeyRing,
     ADDRESSES: ShipTo,
     NOTES: Note,

@@ -45,7 +45,7 @@ from services.users.accounts import account_absent, account_puts
 from services.users.address_list import new_address
 from services.users.audit_log import OPERATOR, Action
 from services.users.email_index import email_key, find_account
-from services.users.passwords import Passwords, check_length, check_password
+from services.users.passwords import Passwords, check_length
 from services.users.public_events import of_address
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
@@ -129,11 +129,10 @@ async def load_users(store: kvstore.Client, seed: int, count: int, password: str
     """Write the first `count` customers of a seed, if they do not exist. Raises `KvError`, and `Problem`, for example
     if the password is too common."""
     check_length(password)
-    check_password(password, "")
     loading, ids, address_ids = Loading(), Ids(), Ids()
     audit = AuditLog(store, Service.USERS)
     with closing(Passwords()) as passwords:
-        password_hash = await passwords.hash(password)
+        password_hash = await passwords.hash_new(password, "")
 
     async def write(batch: list[SeedUser]) -> int:
         indexes = [await email_key(store, each.account.email) for each in batch]

@@ -119,7 +119,8 @@ class Shell:
             stand_in.chmod(0o755)
         # Print what a reader would see, and limit the time.
         (directory / ".curlrc").write_text("silent\nshow-error\ninclude\nmax-time = 30\n")
-        self._environment = {"PATH": f"{curl}:{os.defpath}", "CURL_HOME": str(directory), "NO_PROXY": "*"}
+        path = f"{curl}:{Path(sys.executable).parent}:{os.defpath}"
+        self._environment = {"PATH": path, "CURL_HOME": str(directory), "NO_PROXY": "*"}
 
     async def run(self, line: Line) -> None:
         """Run a line. Raises AssertionError with its number if the answer differs from the page."""

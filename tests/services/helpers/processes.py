@@ -105,7 +105,9 @@ class ServiceProcess(Process):
         self.port = free_ports(1)[0] if port is None else port
         self.url = f"http://127.0.0.1:{self.port}"
         # The default is the port of `make run`. To connect the two services, give another --orders-url.
-        of_users = ["--mail-directory", str(path / "mail"), "--orders-url="] if service == "users" else []
+        of_users = (
+            ["--no-second-factor", f"--mail-directory={path / 'mail'}", "--orders-url="] if service == "users" else []
+        )
         store = [] if endpoints is None else ["--endpoints", endpoints]
         log_path = path / f"{service}-{self.port}.log"
         super().__init__(log_path, service, "--port", str(self.port), *store, *of_users, *arguments)

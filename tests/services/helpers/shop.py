@@ -134,6 +134,7 @@ class Shop:
         orders_settings: OrdersSettings | None = None,
         orders_socket: socket.socket | None = None,
         allowance: Allowance | None = None,
+        demands_second_factor: bool = False,
     ) -> None:
         """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
         of the user service."""
@@ -150,7 +151,11 @@ class Shop:
         orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_secrets=self.secrets.copy)
         subscriber = orders_subscriber(f"http://127.0.0.1:{orders_socket.getsockname()[1]}", self.secrets.copy)
         settings = Settings(
-            mailer=self.outbox, allowance=allowance, subscribers=(subscriber,), clock_ms=self.clock.now_ms
+            demands_second_factor=demands_second_factor,
+            mailer=self.outbox,
+            allowance=allowance,
+            subscribers=(subscriber,),
+            clock_ms=self.clock.now_ms,
         )
         self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))
         users = create_users(self.users_store, self._access_log, settings=settings)

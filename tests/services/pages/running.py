@@ -82,7 +82,11 @@ def _procfile(path: Path) -> str:
     ports = dict(zip(map(str, range(8000, 8007)), free_ports(7), strict=True)) | {"7411": base}
     nodes = ",".join(f"127.0.0.1:{base + 10 + node}" for node in range(3))
     services = "--users-url http://127.0.0.1:8001 --orders-url http://127.0.0.1:8002"
-    more = {"pages": services, "demo": f"{services} --psp-url http://127.0.0.1:8003"}
+    more = {
+        "orders": "--users-url http://127.0.0.1:8001",
+        "pages": services,
+        "demo": f"{services} --psp-url http://127.0.0.1:8003",
+    }
     lines = []
     for line in (ROOT / "Procfile").read_text().splitlines():
         name, _, command = line.partition(": ")

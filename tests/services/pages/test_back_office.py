@@ -14,6 +14,7 @@ from services.shared.web import audit_api
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.seed.drawings import picture_for
+from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
@@ -141,7 +142,7 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
     assert (await staff.open(admin.url.path)).forms() == set()
     forged = {**staff.fields("sign-out"), "do": "block", "reason": "none"}
     assert (await staff.request("POST", staff.url, data=forged)).status == 403
-    await admin.submit("role", {"role": "staff"}, 409)
+    await admin.submit("role", {"role": "staff", "password": PASSWORD}, 409)
     await admin.submit("block", {"reason": "fraud"})
     await customer.open("/account")
     await customer.waits_for("Forgot your password?")

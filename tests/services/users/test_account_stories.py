@@ -13,13 +13,14 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.shared.web.paging import Page
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Caller, Role
 from services.shared.work import jobs
 from services.users import credentials, erasure, sessions
 from services.users.administration import UsersQuery
 from services.users.mail_jobs import TOKEN_TTL_S
-from services.users.records import ErasedUser, session_key
+from services.users.records import ErasedUser, User, session_key, user_key
 from tests.services.helpers.account_story import ADA, CAFE, HOME, AccountStory
 from tests.services.helpers.shop import PASSWORD
 
@@ -83,16 +84,18 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     do, ada, admin = story.do, story.ada, story.users.administration
     by = StaffRequest(Service.USERS, 2, "desk", "", f"users/{ada}", CAFE)
     await store.put(session_key(by.user_id, by.session_id), b"{}")
+    root = User(by.user_id, "root@example.com", "Root", 40, Role.ADMIN, await story.passwords.hash(PASSWORD), 0)
+    await store.put(user_key(root.id), await personal_data(store, Service.USERS).encode(root, root.id))
     await do("An admin combines two filters", admin.page(UsersQuery(email=ADA, role=Role.STAFF)))
     assert await admin.page(UsersQuery(email=NEW_EMAIL)) == Page([], False, None)
-    await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, by))
+    await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, PASSWORD, by))
     await do("She asks for a mail", story.users.recovery.ask_for_reset(ADA, HOME))
     await do("She sets her password", story.users.recovery.reset(story.outbox.mails[0].token, PASSWORD, HOME))
     await story.sign_in("She signs in", HOME)
     assert await do("The admin ends her sessions", admin.end_sessions(ada, by)) == 1
-    await do("She joins the staff", admin.change_role(ada, Role.STAFF, by))
+    await do("She joins the staff", admin.change_role(ada, Role.STAFF, PASSWORD, by))
     await do("She is blocked", admin.block(ada, "fraud", by))
-    await do("She cannot become an admin", admin.change_role(ada, Role.ADMIN, by))
+    await do("She cannot become an admin", admin.change_role(ada, Role.ADMIN, PASSWORD, by))
     await story.sign_in("She cannot sign in", CAFE)
     await do("She is unblocked", admin.unblock(ada, by))
     await do("She wants to leave, and mistypes", story.users.erasure.erase(ada, "wrong", HOME))

@@ -24,7 +24,9 @@ async def read(shop: Shop, path: str, person: Person) -> Any:
 
 
 async def give(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
-    return await shop.users.put(f"/v1/users/{user_id}/role", json={"role": role}, headers=admin.at_users)
+    return await shop.users.put(
+        f"/v1/users/{user_id}/role", json={"role": role, "password": PASSWORD}, headers=admin.at_users
+    )
 
 
 async def block(shop: Shop, admin: Person, user_id: int, reason: str = "fraud") -> Any:
@@ -191,7 +193,7 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
         "X-Request-Id": "trace-0123",
         "User-Agent": "Browser",
     }
-    await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff"}, headers=headers)
+    await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=headers)
     await shop.users.post("/v1/sessions", json={"email": "nobody@example.com", "password": "guess"})
     page = await read(shop, "/v1/audit?limit=2", admin)
     failed, changed = page["data"]

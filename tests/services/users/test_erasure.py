@@ -177,7 +177,9 @@ async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
     from_office = {**admin.at_users, "X-Forwarded-For": HERE, "User-Agent": "office"}
-    answer = await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff"}, headers=from_office)
+    answer = await shop.users.put(
+        f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=from_office
+    )
     assert answer.status == 200, await answer.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
     assert await no_jobs(shop.store)

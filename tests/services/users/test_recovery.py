@@ -50,12 +50,15 @@ async def mailed_token(shop: Shop, email: str) -> str:
 # --- with the old password --------------------------------------------------------------------------------------------
 
 
-async def test_a_password_change_ends_the_other_sessions(shop: Shop) -> None:
+async def test_a_password_change_ends_all_sessions_and_begins_a_new_one(shop: Shop) -> None:
     ada = await shop.register()
     other = await shop.sign_in(ada.email)
-    assert (await change(shop, ada, PASSWORD, NEW)).status == 204
-    assert (await shop.users.get("/v1/users/me", headers=ada.at_users)).status == 200
-    await problem(await shop.users.get("/v1/users/me", headers=other.at_users), 401, "invalid_token")
+    new = await (await change(shop, ada, PASSWORD, NEW)).json()
+    listed = await shop.users.get("/v1/sessions", headers={"Authorization": f"Bearer {new['account_token']}"})
+    assert [one["id"] for one in (await listed.json())["data"]] == [new["session_id"]]
+    for old in (ada, other):
+        await problem(await shop.users.get("/v1/users/me", headers=old.at_users), 401, "invalid_token")
+    assert (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": new["refresh_token"]})).status == 200
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, ada.email, NEW) == 201
     assert (await shop.outbox.next("password-changed")).to == ada.email
@@ -79,8 +82,8 @@ async def test_refused_password_changes(shop: Shop) -> None:
 async def test_only_one_of_two_simultaneous_password_changes_succeeds(shop: Shop) -> None:
     ada = await shop.register()
     answers = await asyncio.gather(*(change(shop, ada, PASSWORD, f"{NEW} {number}") for number in range(2)))
-    assert sorted(answer.status for answer in answers) == [204, 403]
-    winner = [answer.status for answer in answers].index(204)
+    assert sorted(answer.status for answer in answers) == [200, 403]
+    winner = [answer.status for answer in answers].index(200)
     assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
 
 
@@ -94,7 +97,7 @@ async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
         return await shop.users.post("/v1/sessions/refresh", json=token)
 
     changed, *_ = await asyncio.gather(change(shop, ada, PASSWORD, NEW), *(refresh() for _ in range(5)))
-    assert changed.status == 204
+    assert changed.status == 200
     assert (await refresh()).status == 401
     assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == 1
 
@@ -178,14 +181,14 @@ async def test_a_mailed_token_can_be_used_only_once_even_simultaneously(shop: Sh
     token = await mailed_token(shop, ada.email)
     answers = await asyncio.gather(*(complete(shop, token, f"{NEW} {number}") for number in range(2)))
     assert sorted(answer.status for answer in answers) == [204, 422]
-    winner = [answer.status for answer in answers].index(204)
+    winner = [answer.status for answer in answers].index(200)
     assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
 
 
 async def test_a_password_change_ends_all_mailed_tokens(shop: Shop) -> None:
     ada = await shop.register()
     tokens = [await mailed_token(shop, ada.email) for _ in range(2)]  # each of them would be valid
-    assert (await change(shop, ada, PASSWORD, NEW)).status == 204
+    assert (await change(shop, ada, PASSWORD, NEW)).status == 200
     for token in tokens:
         await problem(await complete(shop, token, PASSWORD), 422, "invalid_mail_token")
 

@@ -66,7 +66,7 @@ async def test_a_refresh_token_can_be_used_once_and_gives_a_new_one(shop: Shop) 
     first = await sign_in(shop, ada.email)
     assert set(first) == {
         "access_token", "account_token", "role", "token_type", "expires_in", "user_id", "refresh_token",
-        "refresh_expires_in", "session_id",
+        "refresh_expires_in", "session_id", "needs_second_factor",
     }  # fmt: skip
     assert first["refresh_expires_in"] in (IDLE_S - 1, IDLE_S)
     second = await refreshed(shop, first["refresh_token"])
@@ -403,7 +403,7 @@ async def test_a_sign_in_fails_if_the_password_changes_during_the_check(
         monkeypatch.setattr(Passwords, "verify", verify)
         body = {"old_password": PASSWORD, "new_password": "another good password"}
         changed = await shop.users.post("/v1/users/me/password", json=body, headers=ada.at_users)
-        assert changed.status == 204
+        assert changed.status == 200
         return is_right
 
     monkeypatch.setattr(Passwords, "verify", slowly)

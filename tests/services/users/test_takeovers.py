@@ -74,7 +74,7 @@ async def test_a_token_from_before_the_account_was_secured_is_refused(shop: Shop
     key = mailed_key(ada.id, split_token(token)[1])
     mailed = await shop.store.get(key)
     assert mailed is not None
-    assert (await change(shop, ada, PASSWORD, NEW)).status == 204
+    assert (await change(shop, ada, PASSWORD, NEW)).status == 200
     await shop.store.put(key, mailed.value)
     await problem(await complete(shop, token), 422, "invalid_mail_token")
 

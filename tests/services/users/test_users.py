@@ -5,16 +5,25 @@ from __future__ import annotations
 import asyncio
 import json
 from typing import Any
+from unittest.mock import patch
 
 import argon2
 import msgspec
 import pytest
 from yarl import URL
+from zxcvbn import matching  # type: ignore[import-untyped]
 
 from services.shared.problems import Problem
 from services.users.credentials import read_user, stored_user, write_user
 from services.users.emails import normalise_email
-from services.users.passwords import HASHING_MAX, PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN, Passwords, check_length
+from services.users.passwords import (
+    HASHING_MAX,
+    PASSWORD_CHARS_MAX,
+    PASSWORD_CHARS_MIN,
+    Passwords,
+    check_length,
+    is_weak,
+)
 from services.users.records import user_key
 from tests.services.helpers.shop import PASSWORD, Shop, problem
 
@@ -119,7 +128,7 @@ async def test_bad_registrations(shop: Shop, change: dict[str, Any], pointer: st
 
 
 @pytest.mark.parametrize(
-    "password", ["password", "PassWord", "12345678", "qwertyuiop", "aaaaaaaaaa", "ada@example.com"]
+    "password", ["Password1!", "P@ssw0rd2024", "Summer2024!", "qwertyuiop", "a" * 128, "Ada@example.com1"]
 )
 async def test_common_passwords_are_refused(shop: Shop, password: str) -> None:
     answer = await shop.users.post("/v1/users", json={**ADA, "password": password})
@@ -231,6 +240,14 @@ async def test_requests_without_a_bearer_token_are_refused(shop: Shop) -> None:
     assert answer.headers["WWW-Authenticate"] == "Bearer"
     for header in ("Basic YTpi", "Bearer", "Bearer ", "Bearer a.b", "Bearer " + "x" * 5000, "Bearer \u00e9.b.c"):
         await problem(await shop.users.get("/v1/users/me", headers={"Authorization": header}), 401, "invalid_token")
+
+
+def test_no_password_makes_its_estimate_costly() -> None:
+    """With zxcvbn's own table of signs, this one needs more than 700 passes over its dictionaries."""
+    with patch.object(matching, "dictionary_match", wraps=matching.dictionary_match) as passes:
+        assert not is_weak(("4@8({[<3691!|7$5+%20" * 7)[:PASSWORD_CHARS_MAX], "ada@example.com")
+    assert passes.call_count <= 30
+    assert max(len(call.args[0]) for call in passes.call_args_list) <= 32
 
 
 async def test_passwords_are_hashed_as_owasp_recommends() -> None:
