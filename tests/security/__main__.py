@@ -99,7 +99,7 @@ def main(arguments: list[str]) -> int:
     quiet += ["-o", "console_output_style=classic"]
     timeout_s = 600 + int(seconds)
     code = pytest.main(
-        [*quiet, f"--rootdir={ROOT}", f"--timeout={timeout_s}", *(f"{ROOT}/tests/{test}" for test in tests)],
+        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *(f"{ROOT}/tests/{test}" for test in tests)],
         plugins=[reporter],
     )
     if reporter.succeeded:

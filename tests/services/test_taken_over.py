@@ -19,7 +19,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
 from services.pages.cookie import Cookies, Memory, SignedIn
+from services.shared.events.signatures import sign
 from services.shared.problems import Problem
 from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.master_keys import MASTER_KEY, open_master_key
@@ -191,6 +193,19 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
     tokens = sorted(set(_TOKEN.findall(sent)))
     assert tokens, "the order service sees access tokens"
     await assert_no_account(shop, admin, [admin.token, *tokens])
+
+
+async def test_the_secret_of_the_events_is_of_no_use_at_users(pages: Pages) -> None:
+    shop = pages.paid.shop
+    admin = await shop.register(Role.ADMIN)
+    [real, *_] = (await (await shop.users.get("/v1/events", headers=admin.at_users)).json())["data"]
+    body = encode({**real, "type": ACCOUNT_ERASED, "data": {"user_id": admin.id, "role": "admin"}})
+    headers = {"Content-Type": "application/json", **sign(shop.secrets, real["id"], body, int(time.time()))}
+    paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
+    for path in (INBOX_PATH, *(path for path, methods in paths.items() if "post" in methods)):
+        answer = await shop.users.post(re.sub(r"\{\w+\}", "1", path), data=body, headers=headers)
+        assert 400 <= answer.status < 500, path
+    await assert_no_account(shop, admin, shop.secrets)
 
 
 async def test_a_forged_cookie_gives_no_account(pages: Pages) -> None:
