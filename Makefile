@@ -11,6 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "make run         start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
+	@echo "make run STORES=2  the same, with a cluster of three nodes for each service"
 	@echo "make check       lint, types, and the tests nearest to your change: an answer in under a minute"
 	@echo "make test        lint, types and all tests"
 	@echo "make test-long   the same with more seeds, kills and losses of power"
@@ -68,8 +69,7 @@ $(VENV)/installed-to-audit: $(VENV)/installed-to-test
 comma := ,
 
 run: $(VENV)/installed-to-run
-	@echo "Starting what the Procfile lists. Data is in ./data, logs are in ./data/logs; Ctrl-C stops everything"
-	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m services.tools.demo
+	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m services.tools.demo --stores $(or $(STORES),1)
 
 lint: $(VENV)/installed-to-test
 	@echo "ruff check"

@@ -56,7 +56,7 @@ def run_worker(endpoints: str | None, open_provider: OpenProvider, listener: Lis
 async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None) -> None:
     loop = asyncio.get_running_loop()
     async with (
-        connect_service(endpoints) as store,
+        connect_service(endpoints, Service.ORDERS) as store,
         clock_compared(store),
         aiohttp.ClientSession(connector=outgoing()) as session,
         AsyncExitStack() as stack,

@@ -10,10 +10,9 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 import click
-from click.core import ParameterSource
 
 import kvstore
-from services.shared.local_shop import local_store
+from services.shared.local_shop import EXAMPLES, FIRST, local_store
 from services.shared.options import check_options, drop_output
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -21,6 +20,7 @@ from services.shared.web.limits import Allowance
 from services.shared.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
 
 INSECURE_HELP: Final = "Allow http on an address that other machines can reach."
+_IS_LOCAL: Final = "services.is_local"  # in the context: the command uses the stores of `make run`
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -68,7 +68,11 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
     with the access key of this name."""
 
     def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
-        return local_store(service).url(key) if endpoints is None else endpoints
+        # `make run` prints a URL for programs of your own. The shop's commands still work in that terminal.
+        if endpoints is not None and endpoints != FIRST.url_with_file(EXAMPLES):
+            return endpoints
+        ctx.meta[_IS_LOCAL] = True
+        return local_store(service).url(key)
 
     return click.option(
         "--endpoints",
@@ -82,15 +86,13 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
 
 
 def users_endpoints_option(key: str) -> Callable[[F], F]:
-    """Return the option of a command that works with the stores of both services. Its value is empty if they share
-    one. The command also needs `endpoints_option`."""
+    """Return the option of a command that works with the stores of both services. Its value is empty if one URL
+    is good for both. The command also needs `endpoints_option`."""
 
     def with_own_key(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
-        if endpoints is not None:
-            return endpoints
-        of_users = local_store(Service.USERS)
-        is_local = ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT
-        return of_users.url(key) if is_local and of_users != local_store(Service.ORDERS) else ""
+        if endpoints is None and _IS_LOCAL in ctx.meta:
+            endpoints = local_store(Service.USERS).url(key)
+        return "" if endpoints in (None, ctx.params.get("endpoints")) else str(endpoints)
 
     return click.option(
         "--users-endpoints",
@@ -185,4 +187,4 @@ def serve(
     serving = Serving(access_log=log, limit=limit, **more)
     if workers > 1:
         sys.exit(run_workers(workers, serving))
-    run_service(build, serving)
+    run_service(service, build, serving)

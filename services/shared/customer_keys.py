@@ -87,7 +87,7 @@ async def keep_unlocked(store: kvstore.Client, service: Service) -> None:
 
 async def rotate_master_key(endpoints: str, service: Service) -> str:
     """Protect a service's keys with a new master key. Returns what to tell the operator."""
-    async with connect_service(endpoints, is_command=True) as store:
+    async with connect_service(endpoints, service, is_command=True) as store:
         personal = personal_data(store, service)
         await personal.check_unlocked()
         path = add_master_key(service)

@@ -31,7 +31,6 @@ Renewed: TypeAlias = Callable[[], T] | T
 """A secret, or a function that returns what it is now. `newest` takes both."""
 
 SECRETS: Final = Path("data/secrets")
-ACCESS: Final = Path("data/access")
 ADMIN: Final = "admin"  # the access key of the operator
 
 

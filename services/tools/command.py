@@ -14,6 +14,7 @@ from services.shared.command_line import (
     INSECURE_HELP,
     Command,
     endpoints_option,
+    users_endpoints_option,
 )
 from services.shared.options import drop_output, print_done
 from services.shared.private_files import ADMIN
@@ -33,17 +34,20 @@ main.add_command(flash_sale)
 
 @main.command()
 @endpoints_option("audit")
+@users_endpoints_option("audit")
 @click.option(
     "--psp-url", envvar="SANDBOX_PSP_URL", help="Also check the books of the sandbox provider at this address."
 )
 @click.option("--provider", help="Also check the books of your payment provider: module:function that returns it.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.option("--list-checks", is_flag=True, help="List the checks, and run none.")
-def audit(endpoints: str, psp_url: str | None, provider: str | None, as_json: bool, list_checks: bool) -> None:
-    """Check all orders, payments and stock.
+def audit(
+    endpoints: str, users_endpoints: str, psp_url: str | None, provider: str | None, as_json: bool, list_checks: bool
+) -> None:
+    """Check all orders, payments, stock and accounts.
 
-    The auditor checks that all records in the store agree with each other. The shop may be in use meanwhile: the
-    auditor reads the store as it was at one revision.
+    The auditor checks that all records of both services agree with each other. The shop may be in use meanwhile: the
+    auditor reads each store as it was at one revision.
 
     Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
     """
@@ -55,7 +59,7 @@ def audit(endpoints: str, psp_url: str | None, provider: str | None, as_json: bo
             print_checks()
             return
         opened = load_provider(provider, psp_url or "") if provider or psp_url else None
-        sys.exit(uvloop.run(run_audit(endpoints, opened, as_json=as_json)))
+        sys.exit(uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json)))
     except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
         drop_output()
         click.ClickException(str(error)).show()
@@ -107,7 +111,7 @@ def access(
 
     \b
       python -m services access                    users, orders, worker, pages, audit, backup
-      python -m services access seed               only in a shop for tests
+      python -m services access redis              only the key of this program
       python -m services access --service users    if users has this cluster for itself
 
     It needs the URL of an admin key. Run it again at the beginning of each upgrade: then the keys also get the rights
@@ -116,6 +120,7 @@ def access(
     from services.tools.access_keys import give_access
     from services.tools.rights import PROGRAMS, RIGHTS
 
+    programs += PROGRAMS[Service(service)] if service else ()
     unknown = sorted(set(programs) - set(RIGHTS))
     if unknown:
         raise click.UsageError(f"there is no program {unknown[0]}; choose from {', '.join(RIGHTS)}")
@@ -126,13 +131,17 @@ def access(
 
 
 @main.command()
-@endpoints_option("seed")
+@endpoints_option("orders")
+@users_endpoints_option("users")
 @click.option("--products", type=click.IntRange(0, 99_999), default=5000, show_default=True)
 @click.option("--users", type=click.IntRange(0, 1_000_000), default=2000, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same data.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a summary, as one JSON object.")
-def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
+def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
     """Load test data: a catalogue with pictures, and customers.
+
+    It writes products with the access key of the order service (--endpoints). It writes accounts with the access key of
+    the user service (--users-endpoints), and needs USERS_MASTER_KEY for them.
 
     Existing products and accounts stay as they are. Only if one of these products has no picture, it gets one. So you
     can run the command again, for example after an interrupted run.
@@ -143,11 +152,12 @@ def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) ->
     from services.shared.private_files import secret
     from services.tools.seed.command import run_seed
 
-    uvloop.run(run_seed(endpoints, products, users, seed, secret("SEED_PASSWORD"), as_json))
+    uvloop.run(
+        run_seed(endpoints, users_endpoints or endpoints, products, users, seed, secret("SEED_PASSWORD"), as_json)
+    )
 
 
 @main.command()
-@endpoints_option(ADMIN)
 @click.option("--users-url", default="http://127.0.0.1:8001", show_default=True)
 @click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True)
 @click.option(
@@ -161,7 +171,6 @@ def seed(endpoints: str, products: int, users: int, seed: int, as_json: bool) ->
 @click.option("--stay", is_flag=True, help="Keep running after the demo, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print only the measured times, as one JSON object.")
 def demo(
-    endpoints: str,
     users_url: str,
     orders_url: str,
     psp_url: str,
@@ -174,12 +183,13 @@ def demo(
     """Run the demo that `make run` shows.
 
     The demo places an order, kills the store's leader and places another order. Then it pays an order, ships it,
-    refunds a part and takes a return. It needs all that `make run` starts.
+    refunds a part and takes a return. It needs all that `make run` starts, and finds the stores and their access keys
+    in --data-dir.
     """
     from services.tools.demo.scenario import run_demo
 
     running = run_demo(
-        endpoints, users_url, orders_url, psp_url, data_dir,
+        users_url, orders_url, psp_url, data_dir,
         redis=redis, pages_url=pages_url, stay=stay, as_json=as_json,
     )  # fmt: skip
     sys.exit(asyncio.run(running))
@@ -187,6 +197,7 @@ def demo(
 
 @main.command()
 @endpoints_option("users", Service.USERS)
+@users_endpoints_option("users")
 @click.option("--users-url", "users_urls", multiple=True, default=["http://127.0.0.1:8001"], show_default=True)
 @click.option(
     "--orders-url", "orders_urls", multiple=True, default=["http://127.0.0.1:8002"], show_default=True,
@@ -213,11 +224,12 @@ def demo(
     help="Pieces of each of these products at the start.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print only the report, as one JSON object.")
-def shoppers(endpoints: str, as_json: bool, **options: Any) -> None:
+def shoppers(endpoints: str, users_endpoints: str, as_json: bool, **options: Any) -> None:
     """Simulate customers and staff, as a test.
 
     They use running services over HTTP. The command checks every answer. At the end it reads all acknowledged orders
     again, and checks that none is lost. It creates accounts, products and orders, so never run it against a real shop.
+    It uses only the store of the user service, to create an account for staff as `create-staff` does.
 
     The customers share a few accounts. For more than some minutes, start the services with --customer-kib-per-day 0.
     Otherwise the accounts use up their allowance, and are refused.
@@ -225,4 +237,4 @@ def shoppers(endpoints: str, as_json: bool, **options: Any) -> None:
     from services.tools.shoppers.command import run_shoppers
     from services.tools.shoppers.simulation import Options
 
-    sys.exit(uvloop.run(run_shoppers(endpoints, Options(**options), as_json)))
+    sys.exit(uvloop.run(run_shoppers(users_endpoints or endpoints, Options(**options), as_json)))

@@ -14,7 +14,7 @@ record: a read of it shows that the store has a quorum.
 | `pages` | the pages in the browser. It reads and writes no record. `/cluster` only asks the nodes for their state |
 | `audit` | `python -m services audit`. It reads the records of both services, and has no master key |
 | `backup` | `kvstore backup`, which reads everything |
-| `seed` | `python -m services seed`. Only a shop for tests needs it |
+| `examples` | programs of your own beside the shop of `make run`, such as those of the README |
 | `redis` | `kvstore redis`, if programs use the store as a Redis server. The shop does not |
 """
 
@@ -25,11 +25,13 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from services.shared.local_shop import EXAMPLES
 from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.owners import Service
 from services.shared.web.app import READY_KEY
 
 Prefixes = Set[bytes]
+EXAMPLES_PREFIX: Final = b"my/"
 
 
 class Rights(Struct, frozen=True):
@@ -59,11 +61,11 @@ RIGHTS: Final[dict[str, Rights]] = {
     "pages": Rights({READY_KEY}, frozenset()),
     "audit": Rights({service.prefix for service in Service}, frozenset()),
     "backup": Rights({b""}, frozenset()),
-    "seed": _owner(*Service),
+    EXAMPLES: Rights({EXAMPLES_PREFIX}, {EXAMPLES_PREFIX}),
     "redis": Rights({b"redis/"}, {b"redis/"}),
 }
 
-NOT_IN_EVERY_SHOP: Final = frozenset({"seed", "redis"})
+NOT_IN_EVERY_SHOP: Final = frozenset({EXAMPLES, "redis"})
 # The programs that use the cluster of a service, if each service has its own.
 PROGRAMS: Final = {
     Service.USERS: ("users", "pages", "audit", "backup"),

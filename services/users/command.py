@@ -144,7 +144,7 @@ def create_staff(
         from services.users.service import create_staff as create_account
 
         check_length(password)
-        async with connect_service(endpoints, is_command=True) as store:
+        async with connect_service(endpoints, Service.USERS, is_command=True) as store:
             return (await create_account(store, email, password, name, age, Role(role), replace=replace)).id
 
     print_done(f"{role} account {uvloop.run(create())} for {email}")
@@ -185,7 +185,7 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
     async def rotated() -> str:
         from services.users.service import rotate_keys as rotate
 
-        async with connect_service(endpoints, is_command=True) as store:
+        async with connect_service(endpoints, Service.USERS, is_command=True) as store:
             return await rotate(store, drop_old=drop_old)
 
     print_done(f"All processes now sign tokens with key {uvloop.run(rotated())}.")

@@ -14,14 +14,13 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Sequence
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 from msgspec.structs import replace
 
 import kvstore
 from services.pages.cluster.controls import ControlRefused, Sale
-from services.pages.cluster.local_cluster import DemoFailed, LocalCluster
+from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, dev_store
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
 
@@ -36,6 +35,7 @@ class DemoControls:
     def __init__(
         self, store: kvstore.Client, data_dir: str, users_url: str, orders_url: str, sale_options: Sequence[str] = ()
     ) -> None:
+        self._data_dir = data_dir
         self._cluster = LocalCluster(store, data_dir)
         self._sale_options = ("--users-url", users_url, "--orders-url", orders_url, *sale_options)
         self._killing = asyncio.Lock()
@@ -94,20 +94,17 @@ class DemoControls:
                 failure = f"the buyers' process ended with code {await child.wait()}; the log of the pages says why"
             finally:
                 await _end(child)
-        except (DemoFailed, OSError, msgspec.MsgspecError) as error:
+        except (DemoFailed, kvstore.StartupError, OSError, msgspec.MsgspecError) as error:
             failure = str(error)
         finally:
             self._sale = sale if sale.is_over else replace(sale, state="failed", failure=failure)
 
     async def _start_child(self) -> Process:
-        """Raises `DemoFailed` and OSError."""
-        url = "kvstore://" + ",".join(node.client_address for node in self._cluster.read().nodes)
-        key_file = self._cluster.access / _SALE_KEY
-        if key_file.exists():
-            url += f"?secret_file={quote(str(key_file))}"
+        """Raises `DemoFailed`, `kvstore.StartupError` and OSError."""
+        url = dev_store(self._data_dir, of_users=True).url(_SALE_KEY)
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "services", "flash-sale", "--with-parent", *self._sale_options,
-            env=os.environ | {"KVSTORE_URL": url}, stdin=PIPE, stdout=PIPE,
+            env=os.environ | {"KVSTORE_URL": url, "KVSTORE_USERS_URL": url}, stdin=PIPE, stdout=PIPE,
         )  # fmt: skip
 
 

@@ -16,8 +16,9 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.shared.private_files import ACCESS
+from services.shared.local_shop import USERS_STORE, LocalStore
 
+_FILE = "cluster.json"
 _STATUS_TIMEOUT_S = 1.0  # enough for a node on this machine
 
 
@@ -44,26 +45,38 @@ class DemoFailed(Exception):
     """The demo cannot continue. The message says why."""
 
 
+def dev_store(data_dir: str, *, of_users: bool = False) -> LocalStore:
+    """Return the store that `kvstore dev` runs in `data_dir`, or that of the user service if it has its own there.
+    Raises `DemoFailed`."""
+    directory = _absolute(data_dir)
+    if of_users and (directory / USERS_STORE).exists():
+        directory /= USERS_STORE
+    return LocalStore(directory, ",".join(node.client_address for node in _read(directory / _FILE).nodes))
+
+
+def _absolute(data_dir: str) -> Path:
+    return Path(os.path.expanduser(data_dir)).absolute()
+
+
+def _read(path: Path) -> DevCluster:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=DevCluster)
+    except OSError as error:
+        raise DemoFailed(f"{path}: {error.strerror}. Is `kvstore dev` running with this --data-dir?") from None
+    except msgspec.MsgspecError as error:
+        raise DemoFailed(f"{path} was not written by `kvstore dev`: {error}") from None
+
+
 class LocalCluster:
     """The cluster whose data directory is `data_dir`."""
 
     def __init__(self, store: kvstore.Client, data_dir: str) -> None:
         self._store = store
-        directory = Path(os.path.expanduser(data_dir)).absolute()
-        self._path = directory / "cluster.json"
-        self.access = directory / ACCESS.name
-        """The directory with the secrets of the access keys."""
+        self._path = _absolute(data_dir) / _FILE
 
     def read(self) -> DevCluster:
         """Read `cluster.json`. Raises `DemoFailed`."""
-        try:
-            return msgspec.json.decode(self._path.read_bytes(), type=DevCluster)
-        except OSError as error:
-            raise DemoFailed(
-                f"{self._path}: {error.strerror}. Is `kvstore dev` running with this --data-dir?"
-            ) from None
-        except msgspec.MsgspecError as error:
-            raise DemoFailed(f"{self._path} was not written by `kvstore dev`: {error}") from None
+        return _read(self._path)
 
     async def status(self, node: DevNode) -> kvstore.NodeStatus:
         """Return the status of one node. Raises `KvError`."""

@@ -105,13 +105,13 @@ class Serving(Struct, frozen=True, kw_only=True):
         Proxies(self.trusted_proxies)
 
 
-def run_service(build: BuildApp, serving: Serving) -> None:
+def run_service(service: str, build: BuildApp, serving: Serving) -> None:
     """Run a service until a signal. Raises `CannotServe`, and ValueError if an address or a network is not valid."""
     serving.check()
     raise_descriptor_limit()
     gc.set_threshold(*_GC_THRESHOLDS)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_serve(build, serving))
+        runner.run(_serve(service, build, serving))
 
 
 def check_host(host: str, insecure: bool) -> None:
@@ -147,11 +147,11 @@ def stopped_by_signal() -> asyncio.Event:
     return stop
 
 
-async def _serve(build: BuildApp, serving: Serving) -> None:
+async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
     stop = stopped_by_signal()
     if serving.shared_port:
         follow_parent(asyncio.get_running_loop(), stop)
-    async with connect_service(serving.endpoints) as store, clock_compared(store):
+    async with connect_service(serving.endpoints, service) as store, clock_compared(store):
         app = build(store, serving.access_log, serving.limit)
         app[PROXIES] = Proxies(serving.trusted_proxies)
         gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time

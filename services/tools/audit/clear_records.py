@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
@@ -41,12 +42,14 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
 _PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
 
 
-async def check_encrypted(view: View) -> None:
+async def check_encrypted(views: Mapping[Service, View]) -> None:
     """Report each record with personal data in clear, and each key of the email index that is not a pseudonym."""
     for prefix, kind in RECORDS.items():
+        view = views[Service(prefix.partition(b"/")[0].decode())]
         async for record in view.scan(prefix):
             if view.decode(partial(is_clear, kind), record):
                 view.findings.add(IN_CLEAR, record.key, "encrypted fields", "clear text")
+    view = views[Service.USERS]
     async for record in view.scan(EMAILS):
         if not _PSEUDONYM.fullmatch(record.key.removeprefix(EMAILS)):  # the report must not repeat the email
             view.findings.add(IN_CLEAR, EMAILS, "a pseudonym", f"clear text, written at revision {record.mod_revision}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from typing import Final
 
 import aiohttp
@@ -18,6 +19,7 @@ import kvstore
 from services.orders.payments.loading import OpenProvider
 from services.orders.payments.provider import Books, Provider, ProviderUnknown
 from services.shared.store.connecting import connect_service
+from services.shared.store.owners import Service
 from services.shared.web.connections import outgoing
 from services.tools.audit.findings import CODES
 from services.tools.audit.run import CannotAudit, Report, audit
@@ -27,21 +29,26 @@ _CELL_CHARS: Final = 90  # longer texts in a column are wrapped
 _WIDTH_UNBOUNDED: Final = 100_000  # if the output is not a terminal, no text is cut
 
 
-async def run_audit(endpoints: str, open_provider: OpenProvider | None, *, as_json: bool) -> int:
-    """Run the auditor, and print its report. Returns the exit code: 0 no violation, 1 violations, 2 the audit
-    failed."""
+async def run_audit(endpoints: str, users_endpoints: str, open_provider: OpenProvider | None, *, as_json: bool) -> int:
+    """Run the auditor, and print its report. `users_endpoints` is empty if both services have one store. Returns the
+    exit code: 0 no violation, 1 violations, 2 the audit failed."""
     try:
         async with (
-            connect_service(endpoints, is_command=True) as store,
+            connect_service(endpoints, Service.ORDERS, is_command=True) as store,
+            kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as store_of_users,
             aiohttp.ClientSession(connector=outgoing()) as session,
         ):
+            await check_both_are_there(store, store_of_users)
             books = _books(open_provider(session)) if open_provider is not None else None
             console = Console(stderr=True)
             columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
             with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
                 shown = bar.add_task("Auditing", total=None)
                 report = await audit(
-                    store, books, lambda done, expected: bar.update(shown, completed=done, total=expected or None)
+                    store,
+                    books,
+                    lambda done, expected: bar.update(shown, completed=done, total=expected or None),
+                    store_of_users=store_of_users,
                 )
     except (kvstore.KvError, CannotAudit, ProviderUnknown, ValueError) as error:
         click.echo(f"Cannot audit: {error}", err=True)
@@ -51,6 +58,19 @@ async def run_audit(endpoints: str, open_provider: OpenProvider | None, *, as_js
     else:
         print_report(report)
     return CLEAN if report.is_clean else VIOLATED
+
+
+async def check_both_are_there(of_orders: kvstore.Client, of_users: kvstore.Client) -> None:
+    """Raise `CannotAudit` if only one service has records. With a wrong URL, half of the shop would look clean."""
+    has_orders, has_users = [
+        bool((await store.range(prefix=service.prefix, limit=1, keys_only=True)).records)
+        for store, service in ((of_orders, Service.ORDERS), (of_users, Service.USERS))
+    ]
+    if has_orders != has_users or not (has_orders or of_users is of_orders):
+        raise CannotAudit(
+            f"the {'user' if has_orders else 'order'} service has no records in this store. If each service has its "
+            "own, give that of orders as --endpoints, and that of users as --users-endpoints"
+        )
 
 
 def print_checks() -> None:

@@ -1,4 +1,4 @@
-"""Checks that the audit log has each change of a price and of a role.
+"""Checks that the audit log has each change of a price and of a role, and that only staff did the work of staff.
 
 An entry has the value before the change and the value after it. The next change begins with the value after it, and the
 last change ends with the present value. If that is not so, somebody has changed the value without an entry. This is
@@ -19,17 +19,18 @@ from services.orders.catalogue.records import decode_product
 from services.shared.store.audit_log import KEPT_S, decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
+from services.shared.web.tokens import Role
 from services.tools.audit.findings import declare
 from services.tools.audit.view import READS_AT_ONCE, View, batches
-from services.users.records import outline_user
+from services.users.records import USERS, outline_user
 
 PRICE: Final = declare(
     "unrecorded_price", "The audit log has each change of a price, apart from those of the operator's commands."
 )
-ROLE: Final = declare("unrecorded_role", "The audit log has each change of a role.")
-
-
-_MARKS: Final = (b'"role_changed"', b'"price"', b'"changed_by"')
+ROLE: Final = declare("unrecorded_role", "The audit log has each change of a role, and each new account of staff.")
+FORGED: Final = declare(
+    "forged_role", "The order service has not taken anybody for staff who has always been a customer."
+)
 
 
 class Present(NamedTuple):
@@ -60,30 +61,45 @@ class Trail:
         return unfinished <= unrecorded and (unrecorded > 0 or present.value in self._ends)
 
 
-async def check_recorded_changes(view: View) -> int:
-    """Check all changes that the audit log has. Returns how many there are."""
+async def check_recorded_changes(orders: View, users: View) -> int:
+    """Check all changes that the audit logs have. `users` must not be older than `orders`. Returns how many changes
+    there are."""
     prices: defaultdict[str, Trail] = defaultdict(Trail)
     roles: defaultdict[str, Trail] = defaultdict(Trail)
+    staff: dict[int, bytes] = {}  # all who did the work of staff, each with one entry
     oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
-    async for record in (one for service in Service async for one in view.scan(entries_of(service))):
+    async for record in orders.scan(entries_of(Service.ORDERS)):
+        if (entry := orders.decode(decode_entry, record)) is None:
+            continue
+        if entry.at_ms >= oldest_ms:
+            staff[entry.actor] = record.key
+        name = entry.target.replace("products/", "orders/product/")
+        if entry.before.get("changed_by") == 0:
+            prices[name].unrecorded += 1
+        if "price" in entry.after:
+            prices[name].add(entry.before.get("price"), entry.after["price"], is_old=entry.at_ms < oldest_ms)
+            count += 1
+    async for record in users.scan(entries_of(Service.USERS)):
         # Nearly all entries are about something else. So do not decode them.
-        if not any(mark in record.value for mark in _MARKS):
+        if b'"role' not in record.value or (entry := users.decode(decode_entry, record)) is None:
             continue
-        entry = view.decode(decode_entry, record)
-        if entry is None:
-            continue
-        is_old = entry.at_ms < oldest_ms
         if entry.action == "role_changed":
-            roles[f"users/user/{entry.subject}"].add(entry.details.get("from"), entry.details.get("to"), is_old=is_old)
+            change = entry.details.get("from"), entry.details.get("to")
+        elif entry.action == "registered" and "role" in entry.details:
+            change = Role.CUSTOMER.value, entry.details["role"]
         else:
-            trail = prices[entry.target.replace("products/", "orders/product/")]
-            trail.unrecorded += entry.before.get("changed_by") == 0
-            if "price" not in entry.after:
-                continue
-            trail.add(entry.before.get("price"), entry.after["price"], is_old=is_old)
+            continue
+        roles[f"users/user/{entry.subject}"].add(*change, is_old=entry.at_ms < oldest_ms)
         count += 1
-    await _compare(view, PRICE, prices)
-    await _compare(view, ROLE, roles)
+    await _compare(orders, PRICE, prices)
+    await _compare(users, ROLE, roles)
+    async for record in users.scan(USERS):
+        if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
+            continue
+        if user.role is not Role.CUSTOMER and user.created_ms >= oldest_ms:
+            users.findings.add(ROLE, record.key, "an entry that gives the role", f"{user.role.value} without one")
+        elif user.role is Role.CUSTOMER and user.id in staff:
+            users.findings.add(FORGED, staff[user.id], "the work of staff", f"the work of customer {user.id}")
     return count
 
 

@@ -1,7 +1,7 @@
 """Runs all checks of the auditor, and makes the report.
 
-The auditor reads the store as it was at one revision. If the store compacts its history meanwhile and forgets that
-revision, the auditor starts again at a newer one.
+The auditor reads each service's store as it was at one revision. If a store compacts its history meanwhile and forgets
+that revision, the auditor starts again at a newer one.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from services.orders.payments.provider import Books
 from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
 from services.tools.audit import answers, missing_jobs, order_indexes, orders, stock
+from services.tools.audit.audit_logs import check_log
+from services.tools.audit.between_services import acknowledged, check_between
 from services.tools.audit.books import BooksPass
 from services.tools.audit.clear_records import check_encrypted
 from services.tools.audit.findings import CODES, Findings, Violation
@@ -32,7 +34,7 @@ _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
-    *map(entries_of, Service),
+    entries_of(Service.ORDERS),
 )  # fmt: skip
 
 
@@ -41,7 +43,9 @@ class CannotAudit(Exception):
 
 
 class Report(Struct, frozen=True):
-    """The result of an audit. `checked` has the number of records of each kind. `counts` has the number of violations
+    """The result of an audit. `revision` is that of the order service's store.
+
+    `checked` has the number of records of each kind. `counts` has the number of violations
     of each code, and `violations` has the first ones of each in full. `books_unsettled` is the number of charges that
     kept changing, and could not be compared."""
 
@@ -57,13 +61,19 @@ class Report(Struct, frozen=True):
     duration_s: float
 
 
-async def audit(store: kvstore.Client, books: Books | None = None, progress: Progress | None = None) -> Report:
-    """Check the whole store and, if `books` are given, the provider's books. Raises `CannotAudit`, `ProviderUnknown`
-    and `KvError`."""
+async def audit(
+    store: kvstore.Client,
+    books: Books | None = None,
+    progress: Progress | None = None,
+    *,
+    store_of_users: kvstore.Client | None = None,
+) -> Report:
+    """Check the records of both services and, if `books` are given, the provider's books. `store_of_users` is only
+    needed if the user service has its own. Raises `CannotAudit`, `ProviderUnknown` and `KvError`."""
     begun_s = time.monotonic()
     for number in range(1, RUNS_MAX + 1):
         try:
-            report = await _run(store, books, progress)
+            report = await _run(store, store_of_users or store, books, progress)
         except kvstore.Refused as refusal:
             if refusal.code != "revision_compacted":
                 raise
@@ -75,10 +85,15 @@ async def audit(store: kvstore.Client, books: Books | None = None, progress: Pro
     )
 
 
-async def _run(store: kvstore.Client, books: Books | None, progress: Progress | None) -> Report:
+async def _run(
+    store: kvstore.Client, store_of_users: kvstore.Client, books: Books | None, progress: Progress | None
+) -> Report:
     findings = Findings()
+    sent = await acknowledged(store_of_users)  # `between_services.py` explains the order of these three reads
     revision = (await store.range(b"orders/order/", limit=1)).revision
     view = View(store, revision, findings, progress)
+    users = View(store_of_users, (await store_of_users.range(b"users/user/", limit=1)).revision, findings)
+    views = {Service.ORDERS: view, Service.USERS: users}
     if progress is not None:
         await view.expect(_SCANNED)
     jobs = await missing_jobs.read_jobs(view)
@@ -91,8 +106,10 @@ async def _run(store: kvstore.Client, books: Books | None, progress: Progress | 
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["stored answers"] = await answers.check_answers(view)
     checked["carts"] = await answers.check_carts(view)
-    checked["changes of prices and roles"] = await check_recorded_changes(view)
-    await check_encrypted(view)
+    checked["changes of prices and roles"] = await check_recorded_changes(view, users)
+    checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])
+    checked |= await check_between(view, users, sent, jobs)
+    await check_encrypted(views)
     checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
     unsettled = 0
     if books is not None:

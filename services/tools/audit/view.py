@@ -45,10 +45,16 @@ class View:
             counted = await self._store.range(prefix=prefix, revision=self.revision, count_only=True)
             self._expected += counted.count
 
-    async def scan(self, prefix: bytes, *, keys_only: bool = False) -> AsyncIterator[kvstore.Record]:
-        """Yield all records under a prefix, in the order of their keys."""
+    async def scan(
+        self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False
+    ) -> AsyncIterator[kvstore.Record]:
+        """Yield all records under a prefix, in the order of their keys. Begin at the key `prefix + start`."""
         scanning = self._store.scan(
-            prefix=prefix, revision=self.revision, keys_only=keys_only, page_records=PAGE_RECORDS
+            prefix + start,
+            kvstore.prefix_end(prefix),
+            revision=self.revision,
+            keys_only=keys_only,
+            page_records=PAGE_RECORDS,
         )
         async for record in scanning:
             self._done += 1

@@ -1,5 +1,7 @@
 """`make run`: starts all processes of the Procfile, one of which is the demo.
 
+With `--stores 2`, the user service gets a cluster of its own. Each process finds its store by itself (`local_shop.py`).
+
 The store serves only clients with an access key. Each process makes the file of its own key (`private_files.py`), and
 the demo creates the keys in the store.
 
@@ -14,16 +16,21 @@ import re
 import sys
 from collections import deque
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
+import click
 from honcho.environ import parse_procfile
 from honcho.manager import SYSTEM_PRINTER_NAME, Manager
 from honcho.printer import Message
 
-from services.shared.private_files import ACCESS, ADMIN, access_key, make_private_directory, new_file
+from services.shared.local_shop import FIRST, OF_USERS, USERS_STORE
+from services.shared.private_files import ADMIN, access_key, make_private_directory, new_file
 
-LOGS: Final = Path("data/logs")
+LOGS: Final = FIRST.directory / "logs"
+# The number of stores of the shop in ./data. Earlier shops, whose records this one cannot use, did not write this file.
+STORES: Final = FIRST.directory / "stores"
 REDIS: Final = "redis"  # the access key of `kvstore redis`
 DEMO: Final = "demo"  # its name in the Procfile
 _LINES_SHOWN: Final = 6  # the last lines of the log of a process that ended by itself
@@ -52,23 +59,58 @@ class Output:
                 self._logs[message.name].write(message.data)
 
 
-def main() -> int:
-    """Run all processes until Ctrl-C, or until one of them ends. Returns the exit code: 0 after Ctrl-C."""
+@click.command()
+@click.option("--stores", type=click.IntRange(1, 2), default=1, help="1: one cluster. 2: one for each service.")
+def main(stores: int) -> None:
+    """Run all processes of the Procfile until Ctrl-C, or until one of them ends."""
+    if refusal := _why_not_this_data(stores):
+        sys.exit(refusal)
+    click.echo("Starting what the Procfile lists. Data is in ./data, logs are in ./data/logs; Ctrl-C stops everything")
+    sys.exit(_run(stores))
+
+
+def _why_not_this_data(stores: int) -> str:
+    """Return why a shop with this many stores cannot use ./data, or an empty text."""
+    aside = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
+    anew = f"move it aside with `mv data {aside}`"
+    if not STORES.exists():
+        is_earlier = LOGS.exists() or (FIRST.directory / "cluster-id").exists()
+        return f"./data is from an earlier shop, whose records this one cannot read: {anew}." if is_earlier else ""
+    has = 2 if STORES.read_text().strip() == "2" else 1
+    if has == stores:
+        return ""
+    return f"./data has a shop with {'two stores' if has == 2 else 'one store'}: type `{_make_run(has)}`, or {anew}."
+
+
+def _make_run(stores: int) -> str:
+    return "make run" if stores == 1 else f"make run STORES={stores}"
+
+
+def _run(stores: int) -> int:
+    """Run all processes. Returns the exit code: 0 after Ctrl-C."""
     processes = parse_procfile(Path("Procfile").read_text()).processes
+    if not STORES.exists():
+        make_private_directory(FIRST.directory)
+        with new_file(STORES) as file:
+            file.write(b"%d\n" % stores)
+    access_key(FIRST.access, ADMIN)  # the store begins with this key
+    access_key(FIRST.access, REDIS)  # `kvstore redis` reads the file, but does not make it
+    if stores == 2:
+        access_key(OF_USERS.access, ADMIN)
+    else:
+        processes.pop(USERS_STORE, None)
     output = Output(list(processes))
     manager = Manager(output)
-    access_key(ACCESS, ADMIN)  # the store begins with this key
-    access_key(ACCESS, REDIS)  # `kvstore redis` reads the file, but does not make it
     environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
-    for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS"):
-        environment.pop(name, None)  # from a terminal in which somebody has pasted the lines of the demo
+    for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
+        environment.pop(name, None)  # they are meant for another program
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
         environment["FORCE_COLOR"] = "1"  # the demo writes to a pipe, but its output reaches a terminal
     for name, command in processes.items():
         manager.add_process(name, command, env=environment)
     manager.loop()
     if manager.returncode in (130, 143):
-        print("\nStopped. `make run` continues with the same data. `rm -r data` deletes it.")
+        print(f"\nStopped. `{_make_run(stores)}` continues with the same data. `rm -r data` deletes it.")
         return 0
     if output.first_ended != DEMO:  # the demo has already said why it failed
         log = LOGS / f"{output.first_ended}.log"
@@ -83,4 +125,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

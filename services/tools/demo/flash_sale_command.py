@@ -12,7 +12,7 @@ import msgspec
 import uvloop
 
 import kvstore
-from services.shared.command_line import Command, endpoints_option
+from services.shared.command_line import Command, endpoints_option, users_endpoints_option
 from services.shared.store.owners import Service
 from services.shared.web.serve import follow_parent, stopped_by_signal
 
@@ -21,6 +21,7 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 
 @click.command("flash-sale", cls=Command)
 @endpoints_option("users", Service.USERS)
+@users_endpoints_option("users")
 @click.option("--users-url", default="http://127.0.0.1:8001", show_default=True)
 @click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True)
 @click.option("--pieces", type=click.IntRange(1, 10_000), default=500, show_default=True)
@@ -29,7 +30,7 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
     help="The time in which buyers ask for all pieces.",
 )  # fmt: skip
 @click.option("--with-parent", is_flag=True, hidden=True)
-def flash_sale(endpoints: str, with_parent: bool, **options: Any) -> None:
+def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:
     """Sell a new product to more buyers than it is enough for, as a test.
 
     Kill the store's leader meanwhile: no piece is sold twice, and no order is lost. The command prints its progress as
@@ -38,7 +39,7 @@ def flash_sale(endpoints: str, with_parent: bool, **options: Any) -> None:
     It creates accounts, a product and orders, so never run it against a real shop. Start the services with
     --trusted-proxy 127.0.0.1. Otherwise all buyers have one address, and their registrations are throttled.
     """
-    sys.exit(uvloop.run(_run(endpoints, options, with_parent=with_parent)))
+    sys.exit(uvloop.run(_run(users_endpoints or endpoints, options, with_parent=with_parent)))
 
 
 async def _run(endpoints: str, options: dict[str, Any], *, with_parent: bool) -> int:

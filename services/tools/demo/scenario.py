@@ -4,7 +4,7 @@
 2. Kill the store's leader. Meanwhile read the order, and place another one. Wait until the killed node is back.
 3. Show the life of an order from a cart to a return (`order_life.py`).
 4. If there are pages, load test products for them.
-5. Run the auditor over the whole store.
+5. Run the auditor over the records of both services.
 
 The demo can run again on the same data: each run registers a new customer, and gives the staff account a new random
 password.
@@ -22,6 +22,7 @@ import sys
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final, TypeVar
@@ -31,15 +32,17 @@ import msgspec
 from rich.markup import escape
 
 import kvstore
-from services.pages.cluster.local_cluster import DemoFailed, LocalCluster
-from services.shared.web.tokens import Role
+from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, dev_store
+from services.shared.local_shop import EXAMPLES, LocalStore
+from services.shared.private_files import ADMIN
+from services.shared.store.owners import Service
 from services.tools.demo.order_life import OrderLife, post, stock_of
 from services.tools.demo.report import Report, Step
+from services.tools.rights import EXAMPLES_PREFIX, PROGRAMS
 from services.tools.seed.drawings import picture_for
 from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.client import Broken, GaveUp, ServiceClient
 from services.tools.shoppers.tally import Tally
-from services.users.service import create_staff
 
 _READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
 _BACK_WITHIN_S: Final = 60.0  # `kvstore dev` starts a dead node again after 5 s. Then the node has to catch up
@@ -51,9 +54,6 @@ _RETRY_AFTER_S: Final = (0.02, 0.02)  # short, because the demo measures how soo
 _ADDRESSES: Final = 50_000
 _TELL_EVERY_S: Final = 2.0  # how often the demo prints what it is waiting for
 
-# The access keys of `make run`. The last two are for commands that people type.
-_PROGRAMS: Final = ("users", "orders", "worker", "pages", "redis", "audit", "seed")
-
 _PRODUCTS: Final = 96  # four pages of the shop
 
 STAFF_EMAIL: Final = "demo-staff@example.com"
@@ -63,7 +63,6 @@ T = TypeVar("T")
 
 
 async def run_demo(
-    endpoints: str,
     users_url: str,
     orders_url: str,
     psp_url: str,
@@ -79,7 +78,7 @@ async def run_demo(
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    steps = asyncio.ensure_future(_play(report, endpoints, users_url, orders_url, psp_url, pages_url, data_dir))
+    steps = asyncio.ensure_future(_play(report, users_url, orders_url, psp_url, pages_url, data_dir))
 
     def on_signal() -> None:
         stop.set()
@@ -113,45 +112,63 @@ async def run_demo(
     return 0
 
 
-async def _play(
-    report: Report,
-    endpoints: str,
-    users_url: str,
-    orders_url: str,
-    psp_url: str,
-    pages_url: str,
-    data_dir: str,
-) -> str:
+async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, pages_url: str, data_dir: str) -> str:
     """Run all steps. Return the password of the staff account."""
-    async with kvstore.connect(endpoints) as store, aiohttp.ClientSession() as session:
-        scenario = _Scenario(report, store, session, LocalCluster(store, data_dir))
-        await scenario.wait_until_ready(endpoints, users_url, orders_url, *filter(None, [pages_url]))
-        return await scenario.run(endpoints, users_url, orders_url, psp_url, bool(pages_url))
+
+    async def find() -> tuple[LocalStore, LocalStore]:
+        return dev_store(data_dir), dev_store(data_dir, of_users=True)
+
+    first, of_users = await _until(report, "the store is still starting", find, _READY_WITHIN_S)
+    async with kvstore.connect(first.url(ADMIN)) as store, aiohttp.ClientSession() as session:
+        scenario = _Scenario(report, session, LocalCluster(store, data_dir), first, of_users)
+        await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
+        return await scenario.run(users_url, orders_url, psp_url, bool(pages_url))
 
 
 class _Scenario:
+    """`cluster` runs the store of the order service. `of_users` is the same store, or another one."""
+
     def __init__(
-        self, report: Report, store: kvstore.Client, session: aiohttp.ClientSession, cluster: LocalCluster
+        self,
+        report: Report,
+        session: aiohttp.ClientSession,
+        cluster: LocalCluster,
+        of_orders: LocalStore,
+        of_users: LocalStore,
     ) -> None:
         self._report = report
-        self._store = store
         self._session = session
         self._cluster = cluster
+        self._of_orders = of_orders
+        self._of_users = of_users
 
-    async def wait_until_ready(self, endpoints: str, *urls: str) -> None:
-        """Wait for the store and the services. If the store serves only clients with an access key, the services are
+    async def wait_until_ready(self, *urls: str) -> None:
+        """Wait for the stores and the services. If a store serves only clients with an access key, the services are
         ready when they have theirs."""
-        with self._report.step("wait for the store") as step:
-            cluster = await self._until("the store is still starting", self._cluster.ready, _READY_WITHIN_S)
+        report = self._report
+        programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES}}
+        programs.setdefault(self._of_users, set()).update(PROGRAMS[Service.USERS])
+        with report.step("wait for the store") as step:
+            cluster = await _until(report, "the store is still starting", self._cluster.ready, _READY_WITHIN_S)
             step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"
-        if await self._store.access_list():
-            with self._report.step("give each program an access key") as step:
-                await _run(endpoints, "access", *_PROGRAMS, "--secrets", str(self._cluster.access))
-                step.detail = "each can only use the records that it needs"
-        with self._report.step("wait for the services"):
-            await self._until("not ready", lambda: self._ready(*urls), _READY_WITHIN_S)
+            step.detail += "; the user service has a cluster of its own" if len(programs) > 1 else ""
+            keys = [
+                await _until(report, "the store is still starting", partial(_has_keys, one), _READY_WITHIN_S)
+                for one in programs
+            ]
+        if all(keys):
+            with report.step("give each program an access key") as step:
+                for one, names in programs.items():
+                    await _run("access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN))
+                step.detail = "each can only use the records of its own service"
+        with report.step("wait for the services"):
+            await _until(report, "not ready", lambda: self._ready(*urls), _READY_WITHIN_S)
 
-    async def run(self, endpoints: str, users_url: str, orders_url: str, psp_url: str, has_pages: bool) -> str:
+    def _urls(self, orders_key: str, users_key: str) -> dict[str, str]:
+        """Return the variables that name both stores, with these access keys."""
+        return {"KVSTORE_URL": self._of_orders.url(orders_key), "KVSTORE_USERS_URL": self._of_users.url(users_key)}
+
+    async def run(self, users_url: str, orders_url: str, psp_url: str, has_pages: bool) -> str:
         """Run the steps. Return the password of the staff account."""
         report, chance, tally = self._report, Random(), Tally()
         users, orders = (
@@ -160,7 +177,10 @@ class _Scenario:
         )
         with report.step("create a staff account"):
             staff_password = secrets.token_urlsafe(18)
-            await create_staff(self._store, STAFF_EMAIL, staff_password, "Demo Staff", 40, Role.ADMIN, replace=True)
+            await _run(
+                "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin", "--replace",
+                KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
+            )  # fmt: skip
         email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
         customer = Account(chance.randrange(_ADDRESSES), email, password, users, orders, chance)
         staff = Account(chance.randrange(_ADDRESSES), STAFF_EMAIL, staff_password, users, orders, chance)
@@ -199,12 +219,12 @@ class _Scenario:
         await OrderLife(report, customer, staff, SKU, PRICE).run()
         if has_pages:
             with report.step("load test products") as step:
-                await _run(endpoints, "seed", "--products", str(_PRODUCTS), "--users", "0", "--json")
+                await _run("seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
                 await _draw_cup(self._session, orders_url, await staff.token())
                 step.detail = f"{_PRODUCTS} products with pictures"
-        with report.step("audit the whole store") as step:
-            step.detail = await _audit(endpoints, psp_url)
-        self._tell_how_to_go_on(endpoints, users_url, orders_url, email, password, first["id"])
+        with report.step("audit both services") as step:
+            step.detail = await _audit(psp_url, self._urls("audit", "audit"))
+        self._tell_how_to_go_on(users_url, orders_url, email, password, first["id"])
         return staff_password
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
@@ -234,8 +254,8 @@ class _Scenario:
             statistics.kill_to_order_ms,
         )
         statistics.new_leader = (await self._cluster.leader()).name
-        back, applied = await self._until(
-            f"{killed.name} is not back", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
+        back, applied = await _until(
+            report, f"{killed.name} is not back", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
         )
         statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
         report.add(
@@ -257,25 +277,7 @@ class _Scenario:
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise DemoFailed(f"{url} does not answer: {error or type(error).__name__}") from None
 
-    async def _until(self, what: str, attempt: Callable[[], Awaitable[T]], within_s: float) -> T:
-        """Call `attempt` until it does not raise, and return its result. After `within_s`, raise `DemoFailed` with the
-        last reason."""
-        started = told = time.monotonic()
-        while True:
-            try:
-                return await attempt()
-            except (DemoFailed, kvstore.KvError) as error:
-                now = time.monotonic()
-                if now - started > within_s:
-                    raise DemoFailed(f"{what} after {within_s:g} s: {error}") from None
-                if now - told > _TELL_EVERY_S:
-                    told = now
-                    self._report.waiting(what, str(error))
-            await asyncio.sleep(_POLL_S)
-
-    def _tell_how_to_go_on(
-        self, endpoints: str, users_url: str, orders_url: str, email: str, password: str, order_id: int
-    ) -> None:
+    def _tell_how_to_go_on(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
         statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
         statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
         folder, programs = Path.cwd(), Path(sys.executable).parent
@@ -285,8 +287,9 @@ class _Scenario:
         signed_in = f'{curl} -H "Authorization: Bearer $TOKEN"'
         who = msgspec.json.encode({"email": email, "password": password}).decode()
         statistics.commands = [
-            f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={'…' if '@' in endpoints else shlex.quote(endpoints)}",
+            f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={shlex.quote(self._of_orders.url(EXAMPLES))}",
             f"{programs}/kvstore status",
+            f"{programs}/kvstore put {EXAMPLES_PREFIX.decode()}greeting hello",
             f"{curl} {orders_url}/v1/products/{SKU}",
             f"TOKEN=$(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{who}' | "
             "python3 -c 'import json, sys; print(json.load(sys.stdin)[\"access_token\"])')",
@@ -306,7 +309,34 @@ class _Scenario:
         say("[bold]To try the store and the shop from another terminal, paste[/]")
         for command in statistics.commands:
             plain(command)
+        if self._of_orders.url(EXAMPLES) != self._of_orders.endpoints:
+            say(
+                f"  This access key is only for records that begin with {EXAMPLES_PREFIX.decode()}, not for the shop's."
+            )
         say()
+
+
+async def _until(report: Report, what: str, attempt: Callable[[], Awaitable[T]], within_s: float) -> T:
+    """Call `attempt` until it does not raise, and return its result. After `within_s`, raise `DemoFailed` with the
+    last reason."""
+    started = told = time.monotonic()
+    while True:
+        try:
+            return await attempt()
+        except (DemoFailed, kvstore.KvError) as error:
+            now = time.monotonic()
+            if now - started > within_s:
+                raise DemoFailed(f"{what} after {within_s:g} s: {error}") from None
+            if now - told > _TELL_EVERY_S:
+                told = now
+                report.waiting(what, str(error))
+        await asyncio.sleep(_POLL_S)
+
+
+async def _has_keys(local: LocalStore) -> bool:
+    """Return whether a store has access keys. Raises `KvError` while it cannot tell."""
+    async with kvstore.connect(local.url(ADMIN)) as store:
+        return bool(await store.access_list())
 
 
 async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
@@ -320,18 +350,16 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
         raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None
 
 
-async def _audit(endpoints: str, psp_url: str) -> str:
+async def _audit(psp_url: str, stores: dict[str, str]) -> str:
     """Run the auditor, and return a summary. Raises `DemoFailed` if it finds a violation."""
-    found = msgspec.json.decode(await _run(endpoints, "audit", "--psp-url", psp_url, "--json"))
-    checked = found["checked"]
-    return f"{found['checks']} checks of {checked['orders']} orders and the provider's books: no violation"
+    return (await _run("audit", "--psp-url", psp_url, **stores)).decode().splitlines()[-1].removesuffix(".")
 
 
-async def _run(endpoints: str, command: str, *arguments: str) -> bytes:
+async def _run(command: str, *arguments: str, **variables: str) -> bytes:
     """Run another command of `python -m services`, and return its output. Raises `DemoFailed`."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "services", command, *arguments,
-        env=os.environ | {"KVSTORE_URL": endpoints},  # not in the command line, because it may hold a secret
+        env=os.environ | variables,  # not in the command line, because they may hold secrets
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:

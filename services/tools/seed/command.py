@@ -28,20 +28,22 @@ class Summary(Struct, frozen=True):
     password: str | None
 
 
-async def run_seed(endpoints: str, products: int, users: int, seed: int, password: str, as_json: bool) -> None:
+async def run_seed(
+    endpoints: str, users_endpoints: str, products: int, users: int, seed: int, password: str, as_json: bool
+) -> None:
     """Load the test data, and print a summary. Raises `KvError`, `Problem`."""
     started = time.perf_counter()
     console = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    async with kvstore.connect(endpoints) as store:
+    async with kvstore.connect(endpoints) as store, kvstore.connect(users_endpoints) as users_store:
         with Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal) as bar:
             totals = {"products": products, "pictures": products, "users": users}
             shown = [bar.add_task(name, total=total) for name, total in totals.items()]
             catalogue = await load_products(store, seed, products, lambda count: bar.advance(shown[0], count))
             await load_pictures(store, seed, products, lambda count: bar.advance(shown[1], count))
-            people = await load_users(store, seed, users, password, lambda count: bar.advance(shown[2], count))
+            people = await load_users(users_store, seed, users, password, lambda count: bar.advance(shown[2], count))
         email = user(seed, 1, password).account.email if users else None
-        if email is not None and not await can_sign_in(store, email, password):
+        if email is not None and not await can_sign_in(users_store, email, password):
             email = None
     summary = Summary(
         seed,

@@ -10,9 +10,12 @@ from typing import Any, Final
 import msgspec
 
 import kvstore
+from services.orders.order.records import ADDRESSES
 from services.orders.payments.provider import Charge, ChargeEntry, RefundEntry
 from services.shared.store.ids import now_ms, order_number
+from services.tools.audit.between_services import OVERDUE_MS
 from services.tools.audit.run import Report, audit
+from services.users.records import EVENTS, ErasedUser, encode
 from tests.services.helpers.busy_shop import FixedBooks, Snapshot
 
 LARGEST: Final = 2**53 - 1
@@ -705,6 +708,47 @@ async def a_note_about_an_erased_customer(it: Damaged) -> str:
     return it.part("order-note", "returned")
 
 
+@damage("erased_address")
+async def an_erasure_that_has_started_no_job(it: Damaged) -> str:
+    await it.put(f"orders/erased-user/{(await it.read(it.order('returned')))['user_id']}", b"")
+    return f"{ADDRESSES.decode()}{it.orders['returned']}"
+
+
+@damage("erased_customer_orders")
+async def an_erased_customer_goes_on_ordering(it: Damaged) -> str:
+    order = await it.read(it.order("placed"))
+    await it.put(f"orders/erased-user/{order['user_id']}", b"")
+    await it.put(await it.delete(it.order("placed")), order)
+    return it.order("placed")
+
+
+@damage("erased_account_exists")
+async def a_restore_has_brought_an_account_back(it: Damaged) -> str:
+    await it.put("orders/erased-user/7", b"")
+    return await _account(it, 7, "customer")
+
+
+@damage("erasure_lost")
+async def an_erasure_without_an_event(it: Damaged) -> str:
+    await it.put("users/erased-user/7", encode(ErasedUser(7, now_ms(), 0, 0)))
+    return "users/erased-user/7"
+
+
+@damage("erasure_late")
+async def an_erasure_that_nobody_sends(it: Damaged) -> str:
+    await it.put("users/erased-user/7", encode(ErasedUser(7, now_ms() - 2 * OVERDUE_MS, 0, 0)))
+    await it.store.txn(success=[EVENTS.append(("account.erased", "users/7", {"user_id": 7}))])
+    await it.store.delete(b"users/events-progress/orders")
+    return "users/erased-user/7"
+
+
+@damage("sign_out_lost")
+async def the_end_of_all_sessions_without_an_event(it: Damaged) -> str:
+    key = f"users/ended-session/{now_ms():016d}/*{now_ms() // 1000}"
+    await it.put(key, b"")
+    return key
+
+
 @damage("orphan")
 async def a_note_on_no_order(it: Damaged) -> str:
     await it.put("orders/order-note/9/000001", {**await it.read(it.part("order-note", "returned")), "order_id": 9})
@@ -727,9 +771,48 @@ async def an_admin_whom_nobody_has_made(it: Damaged) -> str:
     for at, (before, after) in enumerate([("customer", "staff"), ("staff", "customer")]):
         changed = {"id": "a", "at_ms": now_ms() + at, "action": "role_changed", "actor": 1, "subject": 7, **origin}
         await it.put(f"users/audit/entry/{at:016d}/a", {"v": 1, **changed, "details": {"from": before, "to": after}})
-    user = {"id": 7, "email": "", "name": "", "age": 0, "password_hash": "", "created_ms": 0}
-    await it.put("users/user/7", {"v": 1, **user, "role": "admin"})
-    return "users/user/7"
+    return await _account(it, 7, "admin")
+
+
+@damage("unrecorded_role")
+async def an_admin_without_any_entry(it: Damaged) -> str:
+    return await _account(it, 7, "admin")
+
+
+@damage("forged_role")
+async def a_customer_with_a_token_of_staff(it: Damaged) -> str:
+    await _account(it, 7, "customer")
+    key = "orders/audit/entry/0000000000000001/a"
+    await it.put(key, {**await it.read((await it.keys("orders/audit/entry/"))[0]), "actor": 7, "origin_hash": ""})
+    return key
+
+
+async def _account(it: Damaged, user_id: int, role: str) -> str:
+    user = {"id": user_id, "email": "", "name": "", "age": 0, "password_hash": "", "created_ms": now_ms()}
+    await it.put(f"users/user/{user_id}", {"v": 1, **user, "role": role})
+    return f"users/user/{user_id}"
+
+
+@damage("audit_entry_removed")
+async def somebody_hides_what_they_did(it: Damaged) -> str:
+    return await it.delete((await it.keys("orders/audit/entry/"))[0])
+
+
+@damage("audit_entry_changed")
+async def somebody_blames_a_colleague(it: Damaged) -> str:
+    return await it.set((await it.keys("orders/audit/entry/"))[0], actor=9)
+
+
+@damage("audit_entry_changed")
+async def somebody_hides_their_network_address(it: Damaged) -> str:
+    return (await it.delete((await it.keys("orders/audit-origin/"))[0])).replace("audit-origin", "audit/entry")
+
+
+@damage("audit_entry_changed")
+async def somebody_replaces_their_network_address(it: Damaged) -> str:
+    first, second, *_ = await it.keys("orders/audit-origin/")
+    await it.put(first, await it.read(second))
+    return first.replace("audit-origin", "audit/entry")
 
 
 @damage("personal_data_in_clear")

@@ -26,8 +26,10 @@ from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
+from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
-from services.shared.store.records import encode
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, write
 from services.shared.web.client_addresses import PROXIES, Proxies
 from services.shared.web.limits import Allowance
 from services.shared.web.logs import AccessLog
@@ -35,6 +37,7 @@ from services.shared.web.public_keys import COPY_KEY
 from services.shared.web.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
 from services.users.accounts import move_role
 from services.users.app import create_app as create_users
+from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import read_user, write_user
 from services.users.erased_list import ErasedList
 from services.users.mailers import Mail
@@ -235,6 +238,13 @@ class Shop:
         async def body(txn: kvstore.Transaction) -> None:
             user = await move_role(txn, (await read_user(self.store_of_users, txn, user_id)).user, role)
             await write_user(self.store_of_users, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+            details = {"from": Role.CUSTOMER.value, "to": role.value}
+            write(
+                txn,
+                await AuditLog(self.store_of_users, Service.USERS).puts(
+                    Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0
+                ),
+            )
 
         await self.store_of_users.run_transaction(body)
 

@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from honcho.environ import parse_procfile
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from services.shared.private_files import ADMIN, access_key
+from services.shared.private_files import access_key
 from tests.cluster.harness import ROOT, free_ports
 from tests.patience import PATIENCE_S, block_until
 from tests.services.tools.test_demo import free_base_port
@@ -88,15 +89,13 @@ def _procfile(path: Path) -> str:
         "demo": f"{services} --psp-url http://127.0.0.1:8003",
     }
     lines = []
-    for line in (ROOT / "Procfile").read_text().splitlines():
-        name, _, command = line.partition(": ")
+    for name, command in parse_procfile((ROOT / "Procfile").read_text()).processes.items():
         command = f"SANDBOX_PSP_URL=http://127.0.0.1:8003 {command} {more.get(name, '')}"
         command = re.sub(r"\b(800[0-6]|7411)\b", lambda port: str(ports[port[0]]), command)
         command = command.replace("--restart-after 5", "--restart-after 2")
-        key = ADMIN if name == "demo" else name
-        if name not in ("store", "psp", "redis"):
-            access_key(path / "data" / "access", key)
-            command += f" --endpoints 'kvstore://{nodes}?secret_file={path}/data/access/{key}'"
+        if name in ("users", "orders", "worker", "pages"):
+            access_key(path / "data" / "access", name)
+            command += f" --endpoints 'kvstore://{nodes}?secret_file={path}/data/access/{name}'"
         if name != "redis":
             lines.append(f"{name}: {command}\n")
     return "".join(lines)

@@ -15,7 +15,8 @@ import pytest
 import kvstore
 from services.orders.payments.sandbox import SIGNATURE_HEADER
 from services.orders.payments.signatures import sign
-from services.shared.private_files import ACCESS, SECRETS, access_key, secret
+from services.shared.local_shop import FIRST
+from services.shared.private_files import SECRETS, access_key, secret
 from tests.services.helpers.shop import Shop, problem
 
 VARIABLES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
@@ -94,7 +95,7 @@ def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pyt
 @pytest.mark.parametrize("content", ["", "users:", "orders:SECRET", "SECRET"])
 def test_a_file_without_the_secret_of_its_access_key_is_an_error(content: str) -> None:
     """Without a secret, the key would silently be one that a certificate proves."""
-    access_key(ACCESS, "users")
-    (ACCESS / "users").write_text(f"{content}\n")
+    access_key(FIRST.access, "users")
+    (FIRST.access / "users").write_text(f"{content}\n")
     with pytest.raises(kvstore.StartupError, match="needs one line, users:SECRET"):
-        access_key(ACCESS, "users")
+        access_key(FIRST.access, "users")

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner
 
 import kvstore
-from services.shared.local_shop import FIRST
-from services.shared.private_files import ACCESS, ADMIN, access_key
+from services.shared.local_shop import EXAMPLES, FIRST, OF_USERS
+from services.shared.private_files import ADMIN, access_key
 from services.tools.access_keys import give_access
-from services.tools.command import access
+from services.tools.command import access, audit, seed
 from services.users.command import rotate_master_key
+from tests.imports import ROOT
 from tests.kvstore.server.test_access import ALL, SECRET, code_of, served
 
 
@@ -23,13 +26,35 @@ def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pyte
 
     monkeypatch.chdir(tmp_path)
     assert endpoints() == FIRST.endpoints
-    access_key(ACCESS, ADMIN)
+    access_key(FIRST.access, ADMIN)
     found = kvstore.connect(endpoints())._credentials
     assert found is not None
-    assert (found.name, found.secret) == ("users", access_key(ACCESS, "users"))
+    assert (found.name, found.secret) == ("users", access_key(FIRST.access, "users"))
     assert endpoints("--endpoints", "127.0.0.1:1") == "127.0.0.1:1"
     monkeypatch.setenv("KVSTORE_URL", "127.0.0.1:2")
     assert endpoints() == "127.0.0.1:2"
+    monkeypatch.setenv("KVSTORE_URL", FIRST.url(EXAMPLES))  # somebody has pasted the line that `make run` prints
+    assert endpoints() == FIRST.url("users")
+
+    def both(command: click.Command, *arguments: str) -> tuple[str, str]:
+        params = command.make_context(None, list(arguments)).params
+        return params["endpoints"], params["users_endpoints"]
+
+    assert (both(audit), both(seed)) == ((FIRST.url("audit"), ""), (FIRST.url("orders"), FIRST.url("users")))
+    access_key(OF_USERS.access, ADMIN)
+    assert (endpoints(), both(audit)) == (OF_USERS.url("users"), (FIRST.url("audit"), OF_USERS.url("audit")))
+    assert both(audit, "--endpoints", "127.0.0.1:1") == ("127.0.0.1:1", "")
+
+
+async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        await give_access(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES], tmp_path)
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES}") as mine:
+            readme = (ROOT / "README.md").read_text(encoding="utf-8")
+            for key in re.findall(r'(?:put|Put|Add)\(b"([^"]+)"', readme) + re.findall(r"kvstore put (\S+)", readme):
+                await mine.put(key.encode(), b"1")
+            for key in (b"orders/order/0", b"users/user/1"):
+                assert [await code_of(mine.get(key)), await code_of(mine.put(key, b""))] == ["access_denied"] * 2
 
 
 async def test_the_first_key_of_a_store_belongs_to_the_operator(tmp_path: Path) -> None:

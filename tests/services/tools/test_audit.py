@@ -12,12 +12,16 @@ from click.testing import CliRunner
 import kvstore
 from services.__main__ import main
 from services.orders.payments.provider import Charge, ChargeEntry
+from services.shared.web.tokens import Role
 from services.tools.audit import run
-from services.tools.audit.command import COULD_NOT, print_report
+from services.tools.audit.command import COULD_NOT, check_both_are_there, print_report
 from services.tools.audit.findings import CODES, KEPT_OF_CODE_MAX, Violation
 from services.tools.audit.run import CannotAudit, Report, audit
+from services.users import orders_service
 from tests.services.helpers.busy_shop import FixedBooks, Snapshot, take_snapshot
 from tests.services.helpers.damages import DAMAGES, Damage, Damaged
+from tests.services.helpers.shop import Shop
+from tests.services.users.test_erasure import erase
 
 
 @pytest.fixture(scope="module")
@@ -134,6 +138,37 @@ async def test_charges_of_other_programs_are_ignored(damaged: Damaged) -> None:
     damaged.charges.append(ChargeEntry("invoice 7", Charge("ch_7", "EUR", 100, 100, 0)))
     report = await damaged.audit()
     assert (report.is_clean, report.checked["charges of others"]) == (True, 1)
+
+
+async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
+    split_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = split_shop
+
+    async def found() -> tuple[dict[str, int], int]:
+        report = await audit(shop.store, store_of_users=shop.store_of_users)
+        return report.counts, report.checked["events on their way"]
+
+    sam, ada, bob = await shop.register(Role.STAFF), await shop.register(), await shop.register()
+    await shop.stock(sam, "cup", 5)
+    assert (await erase(shop, ada)).status == 200
+    await shop.told_orders()
+    assert await found() == ({}, 0)
+
+    await shop.orders.close()
+    monkeypatch.setattr(orders_service, "WAIT_S", 0.0)
+    assert (await erase(shop, bob)).status == 200  # it also ends his session
+    assert await found() == ({}, 2)
+    await shop.store.delete(b"orders/erased-user/%d" % ada.id)
+    assert await found() == ({"erasure_lost": 1}, 2)
+    await shop.store.delete(b"orders/user-events")  # as after a restore: orders will ask for all events again
+    assert await found() == ({}, 3)
+    await shop.store_of_users.delete_prefix(b"users/events/")
+    assert await found() == ({"erasure_lost": 2, "sign_out_lost": 1}, 0)
+
+    for of_orders, of_users in ((shop.store, shop.store), (shop.store_of_users, shop.store)):
+        with pytest.raises(CannotAudit, match="--users-endpoints"):
+            await check_both_are_there(of_orders, of_users)
 
 
 def test_without_a_store_the_audit_fails(tmp_path: Path) -> None:

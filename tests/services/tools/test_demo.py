@@ -20,6 +20,7 @@ import aiohttp
 import pytest
 
 from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, _runs_kvstore
+from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
 from tests.cluster.harness import ROOT, free_ports
@@ -49,17 +50,21 @@ def free_base_port() -> int:
 
 
 @asynccontextmanager
-async def dev_cluster(path: Path, base_port: int, *arguments: str) -> AsyncIterator[str]:
-    """Run `kvstore dev`, and stop it with SIGTERM. Yields the addresses of its nodes."""
-    log_path = path / "dev.log"
+async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3) -> AsyncIterator[LocalStore]:
+    """Run `kvstore dev` with its data in `path`, and stop it with SIGTERM."""
+    store = LocalStore(path, ",".join(f"127.0.0.1:{base_port + 10 + node}" for node in range(nodes)))
+    if has_keys:
+        access_key(store.access, ADMIN)
+    arguments = ("--admin-key", str(store.access / ADMIN)) if has_keys else ()
+    log_path = path.with_suffix(".log")
     with log_path.open("ab") as log:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "3", "--data-dir", str(path / "data"),
+            sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", str(nodes), "--data-dir", str(path),
             "--base-port", str(base_port), "--restart-after", "1", *arguments,
             cwd=ROOT, env=dict(os.environ), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
         )  # fmt: skip
     try:
-        yield ",".join(f"127.0.0.1:{base_port + 10 + node}" for node in range(3))
+        yield store
         process.terminate()
         async with asyncio.timeout(PATIENCE_S):
             assert await process.wait() == 0, log_path.read_text()[-3000:]
@@ -70,9 +75,9 @@ async def dev_cluster(path: Path, base_port: int, *arguments: str) -> AsyncItera
             await process.wait()
 
 
-async def demo(path: Path, endpoints: str, users: str, orders: str, psp: str) -> dict[str, object]:
+async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, object]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services", "demo", "--json", "--endpoints", endpoints, "--users-url", users,
+        sys.executable, "-m", "services", "demo", "--json", "--users-url", users,
         "--orders-url", orders, "--psp-url", psp, "--data-dir", str(path / "data"),
         cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -82,7 +87,7 @@ async def demo(path: Path, endpoints: str, users: str, orders: str, psp: str) ->
     return statistics
 
 
-async def everything_printed_works(statistics: dict[str, object]) -> None:
+async def everything_printed_works(statistics: dict[str, object], users_store: str) -> None:
     """The printed addresses answer, and the printed lines work in a shell outside the virtual environment."""
     addresses, commands = statistics["addresses"], statistics["commands"]
     assert isinstance(addresses, list)
@@ -93,7 +98,8 @@ async def everything_printed_works(statistics: dict[str, object]) -> None:
                 assert (answer.status, answer.content_type) == (200, "text/html"), address
     *others, create_staff = commands
     email = f"{secrets.token_hex(8)}@example.com"
-    script = "\n".join([*others, create_staff.replace("you@example.com", email)]).replace("curl -s", "curl -sSf")
+    create_staff = f"{create_staff.replace('you@example.com', email)} --endpoints '{users_store}'"
+    script = "\n".join([*others, create_staff]).replace("curl -s", "curl -sSf")
     shell = await asyncio.create_subprocess_exec(
         "sh", "-e", "-c", script,
         cwd="/", env={
@@ -114,30 +120,24 @@ async def everything_printed_works(statistics: dict[str, object]) -> None:
 
 
 async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
-    """The second time, each process needs an access key, as with `make run`."""
+    """Each service has its own store. The second time, each process needs an access key, as with `make run`."""
     base_port = free_base_port()
     (orders_port,) = free_ports(1)
-    access, killed = tmp_path / "data" / "access", []
+    data, killed = tmp_path / "data", []
+    for directory in (data, tmp_path / "users"):
+        directory.mkdir()
+    users_port = next(port for port in iter(free_base_port, None) if port != base_port)
     for has_keys in (False, True):
-
-        def url(addresses: str, program: str, has_keys: bool = has_keys) -> str:
-            if not has_keys:
-                return addresses
-            access_key(access, program)
-            return f"kvstore://{addresses}?secret_file={access / program}"
-
-        if has_keys:
-            access_key(access, ADMIN)
-        to_orders = f"--orders-url=http://127.0.0.1:{orders_port}"
         # Before the demo has created the keys in the store, no service is ready.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (
-            dev_cluster(tmp_path, base_port, *(("--admin-key", str(access / ADMIN)) if has_keys else ())) as addresses,
+            dev_cluster(data, base_port, has_keys) as first,
+            dev_cluster(data / USERS_STORE, users_port, has_keys, nodes=1) as second,
             ServiceProcess(
                 "users",
-                url(addresses, "users"),
-                tmp_path,
-                to_orders,
+                second.url("users"),
+                tmp_path / "users",
+                f"--orders-url=http://127.0.0.1:{orders_port}",
                 wait_for=wait_for,
             ) as users,
             ServiceProcess(
@@ -151,7 +151,7 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
             ) as psp,
             ServiceProcess(
                 "orders",
-                url(addresses, "orders"),
+                first.url("orders"),
                 tmp_path,
                 f"--users-url={users.url}",
                 "--psp-url",
@@ -159,9 +159,9 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
                 port=orders_port,
                 wait_for=wait_for,
             ) as orders,
-            WorkerProcess(url(addresses, "worker"), tmp_path, "--psp-url", psp.url) as worker,
+            WorkerProcess(first.url("worker"), tmp_path, "--psp-url", psp.url) as worker,
         ):
-            statistics = await demo(tmp_path, url(addresses, ADMIN), users.url, orders.url, psp.url)
+            statistics = await demo(tmp_path, users.url, orders.url, psp.url)
             assert statistics["passed"] is True
             killed.append(statistics["killed"])
             assert statistics["new_leader"] != statistics["killed"]
@@ -170,7 +170,7 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
             steps = statistics["steps"]
             assert isinstance(steps, list)
             assert len(steps) == 22 + has_keys
-            await everything_printed_works(statistics)
+            await everything_printed_works(statistics, second.url("users"))
             for process in (worker, orders, psp, users):
                 assert await process.stop() == 0
     assert all(killed)
@@ -192,11 +192,11 @@ def test_an_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None
 
 
 @asynccontextmanager
-async def running(path: Path, procfile: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run the processes of `make run` with another Procfile."""
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services.tools.demo",
+        sys.executable, "-m", "services.tools.demo", *arguments,
         cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -213,6 +213,7 @@ async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path)
     demo = "demo: until test -s data/logs/store.log; do sleep 0.1; done; echo '✓ 1'; exec sleep 600"
     async with running(tmp_path, f"{store}\n{demo}\n") as process:
         assert process.stdout is not None
+        assert (await process.stdout.readline()).startswith(b"Starting")
         assert await process.stdout.readline() == "✓ 1\n".encode()
         assert (tmp_path / "data/logs/store.log").read_bytes() == b"GET /\n"
         process.send_signal(signal.SIGINT)
@@ -231,3 +232,16 @@ async def test_the_process_that_ends_first_is_named_with_the_end_of_its_log(tmp_
     assert "data/logs/users.log" in said
     assert "\n20\nError: 127.0.0.1:8001 is in use\n" in said
     assert "\n10\n" not in said
+
+
+async def test_data_that_do_not_fit_are_refused_in_one_sentence(tmp_path: Path) -> None:
+    async def said(stores: int) -> str:
+        async with running(tmp_path, "demo: true\nusers-store: exec sleep 600\n", f"--stores={stores}") as process:
+            return (await process.communicate())[1].decode()
+
+    assert await said(2) == ""
+    (tmp_path / "data.old1").mkdir()
+    anew = "move it aside with `mv data data.old2`.\n"
+    assert await said(1) == f"./data has a shop with two stores: type `make run STORES=2`, or {anew}"
+    (tmp_path / "data/stores").unlink()
+    assert await said(2) == f"./data is from an earlier shop, whose records this one cannot read: {anew}"

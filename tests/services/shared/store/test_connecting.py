@@ -19,13 +19,15 @@ async def test_a_service_that_starts_again_refuses_another_cluster(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KVSTORE_CLUSTER_FILE")
-    async with FakeCluster(1, cluster_id="ours") as ours, connect_service(ours.endpoints) as store:
+    async with FakeCluster(1, cluster_id="ours") as ours, connect_service(ours.endpoints, "orders") as store:
         await store.get(b"order")
-    assert (tmp_path / "data" / "cluster-id").read_text() == "ours\n"
-    async with FakeCluster(1, cluster_id="empty") as empty, connect_service(empty.endpoints) as store:
+    assert (tmp_path / "data" / "orders-cluster-id").read_text() == "ours\n"
+    async with FakeCluster(1, cluster_id="empty") as empty, connect_service(empty.endpoints, "orders") as store:
         with pytest.raises(kvstore.Refused) as caught:
             await store.get(b"order")
     assert caught.value.code == "wrong_cluster"
+    async with FakeCluster(1, cluster_id="its own") as own, connect_service(own.endpoints, "users") as store:
+        await store.get(b"user")
 
 
 @pytest.mark.parametrize(
@@ -53,6 +55,6 @@ async def test_a_command_does_not_report_success_from_another_cluster(
 async def test_a_command_begins_no_cluster_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KVSTORE_CLUSTER_FILE")
-    async with FakeCluster(1) as cluster, connect_service(cluster.endpoints, is_command=True) as store:
+    async with FakeCluster(1) as cluster, connect_service(cluster.endpoints, "orders", is_command=True) as store:
         await store.get(b"order")
     assert not (tmp_path / "data").exists()
