@@ -31,7 +31,7 @@ from services.shared.events.envelope import Event, decode_event, is_event_id, is
 from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
 from services.shared.problems import Problem
-from services.shared.store.owners import Service
+from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import erased_key
 from services.shared.store.records import write
 from services.shared.store.sessions import signed_out_key
@@ -82,7 +82,7 @@ class UserEventEndpoints:
             if not _has(position, after):
                 return position
             if not _has(position, event.id):
-                txn.put(POSITION, event.id.encode())
+                write(txn, [kvstore.Put(POSITION, event.id.encode()), from_reserve(Service.ORDERS)])
             return None
 
         missing_after = await self._store.run_transaction(body)
@@ -121,7 +121,7 @@ class UserEventEndpoints:
             if await txn.get(mark) is None:
                 due_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
                 job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), due_ms=due_ms, by_ms=by_ms)
-                write(txn, [kvstore.Put(mark, b""), job])
+                write(txn, [kvstore.Put(mark, b""), job, from_reserve(Service.ORDERS)])
 
 
 def _has(position: str, event_id: str) -> bool:

@@ -51,6 +51,13 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 
 @pytest.fixture
+async def quiet_shop(store: kvstore.Client) -> AsyncIterator[Shop]:
+    """For tests that count the user service's requests to the store: it sends no events meanwhile."""
+    async with Shop(store, tells_orders=False) as both:
+        yield both
+
+
+@pytest.fixture
 async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
     """Another empty store in this process."""
     async with embedded_store(tmp_path / "second-store") as client, with_programs(client):

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from aiohttp.test_utils import RawTestServer
 import kvstore
 from kvstore.cli.main import run
 from services.contracts import events
+from services.orders.app import Settings
 from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.user_events import POSITION
 from services.shared import private_files
@@ -37,6 +38,7 @@ from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
 from tests.services.shared.events.test_delivery import running as delivering
 from tests.services.users.test_administration import block, give
@@ -205,13 +207,24 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
     assert await jobs_to_forget(shop.store) == [str(ada.id)]
 
 
-async def test_orders_restarts_and_sells_without_users_and_its_store(store: kvstore.Client, tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "users") as of_users, Shop(store, store_of_users=of_users) as shop:
-        sam, ada = await shop.register(Role.STAFF), await shop.register()
-        await shop.stock(sam, "cup", 5)
-    async with Shop(store, with_users=False) as alone:
-        await alone.stock(sam, "cup", 1)
-        assert (await alone.order(ada, {"cup": 6})).status == 201
+async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    async with AsyncExitStack() as users:
+        of_users = await users.enter_async_context(embedded_store(tmp_path / "users"))
+        async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
+            await paid.shop.stock(paid.staff, "cup", 5)
+            settings = Settings(users_url=str(paid.shop.users.make_url("")))
+            await paid.shop.users.close()
+            await users.aclose()
+            order = await paid.placed()
+            await paid.paid(order)
+            await paid.becomes(order, state="confirmed")
+            parcel = {"carrier": "Post", "tracking_number": "1", "lines": [{"sku": "cup", "quantity": 2}]}
+            await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+    async with Shop(store, with_users=False, orders_settings=settings) as restarted:
+        await restarted.stock(paid.staff, "cup", 1)
+        assert (await restarted.order(paid.buyer, {"cup": 4})).status == 201
 
 
 # --- restores ---------------------------------------------------------------------------------------------------------

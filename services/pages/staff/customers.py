@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from services.contracts.orders import OrderBody
-from services.contracts.users import AccountForStaffBody
+from services.contracts.users import AccountForStaffBody, ErasureBody
 from services.pages.backend import Refusal, Reply
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -33,7 +33,10 @@ async def show_customers(visit: Visit) -> View:
         if refusal.code != "invalid_parameter":
             raise
         visit.refusal, page = refusal, paging.Page([], False, None)
-    return View("staff/customers.html", page=page, roles=_roles(visit))
+    erasures: paging.Page[ErasureBody] = paging.Page([], False, None)
+    if visit.is_admin:
+        erasures = await visit.users.get("/v1/waiting-erasures", paging.Page[ErasureBody])
+    return View("staff/customers.html", page=page, erasures=erasures, roles=_roles(visit))
 
 
 async def show_customer(visit: Visit) -> View:
@@ -62,10 +65,10 @@ class _Acknowledged(Struct):
 def _say(visit: Visit, reply: Reply, done: str) -> None:
     """Say what is done, and whether the order service knows that the account's sessions have ended."""
     if reply.decoded(_Acknowledged).orders_acknowledged:
-        message = N_("{done} The order service has confirmed it.")
+        message = N_("%(done)s The order service has confirmed it.")
     else:
         message = N_(
-            "{done} The order service has not confirmed it yet, and may accept this person as before for up to ten "
+            "%(done)s The order service has not confirmed it yet, and may accept this person as before for up to ten "
             "minutes. To check again, repeat this step."
         )
     visit.say(message, done=visit.reader.text(done))

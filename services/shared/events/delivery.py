@@ -38,6 +38,7 @@ from services.shared.events.records import (
 from services.shared.events.rounds import Outcome, Subscriber, SubscriptionRound, ping, round_in_order
 from services.shared.events.sending import EVERYWHERE, Networks, send, webhook_session
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import from_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_keys, revision_of
 from services.shared.work import jobs
@@ -171,7 +172,8 @@ class Delivery:
             due_ms = max(progress.paused_until_ms, now if has_new else progress.retry_ms)
             if (has_new or progress.retry_ms) and due_ms <= now:
                 unchanged = kvstore.unchanged(key, revision_of(known.get(key)))
-                await self._store.txn([kvstore.absent(job.key), unchanged], [job])
+                reserve = [from_reserve(self._service)] if name in self._configured else []
+                await self._store.txn([kvstore.absent(job.key), unchanged], [job, *reserve])
                 continue
             follows_log |= not has_new
             if due_ms > now:

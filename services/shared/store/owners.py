@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+import kvstore
+
 
 class Service(StrEnum):
     """A service with records. The workers of the order service belong to it. The pages have no records."""
@@ -17,3 +19,9 @@ class Service(StrEnum):
 
     def __init__(self, name: str) -> None:
         self.prefix = f"{name}/".encode()
+
+
+def from_reserve(service: Service) -> kvstore.Delete:
+    """Return a write without an effect, with which a full store still takes a transaction: the store has a reserve for
+    those that delete something. Use it only for small records that end somebody's rights."""
+    return kvstore.Delete(service.prefix + b"nothing")

@@ -134,13 +134,14 @@ class Shop:
         *,
         store_of_users: kvstore.Client | None = None,
         with_users: bool = True,
+        tells_orders: bool = True,
         orders_settings: OrdersSettings | None = None,
         orders_socket: socket.socket | None = None,
         allowance: Allowance | None = None,
         demands_second_factor: bool = False,
     ) -> None:
         """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
-        of the user service."""
+        of the user service. Without `tells_orders`, it has no background work that sends events."""
         self.store, self.store_of_users = store, store_of_users or store
         self.users_store, self.orders_store = as_program(self.store_of_users, "users"), as_program(store, "orders")
         self._with_users = with_users
@@ -157,7 +158,7 @@ class Shop:
             demands_second_factor=demands_second_factor,
             mailer=self.outbox,
             allowance=allowance,
-            subscribers=(subscriber,),
+            subscribers=(subscriber,) if tells_orders else (),
             clock_ms=self.clock.now_ms,
         )
         self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))

@@ -144,6 +144,7 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
     assert (await staff.request("POST", staff.url, data=forged)).status == 403
     await admin.submit("role", {"role": "staff", "password": PASSWORD}, 409)
     await admin.submit("block", {"reason": "fraud"})
+    assert "The account is blocked. The order service has confirmed it." in admin.text()
     await customer.open("/account")
     await customer.waits_for("Forgot your password?")
     await admin.submit("unblock")

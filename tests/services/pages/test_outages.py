@@ -12,6 +12,7 @@ import pytest
 
 import kvstore
 from services.pages import backend, visit
+from services.shared.web.tokens import Role
 from tests.patience import PATIENCE_S, until
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
@@ -117,6 +118,17 @@ async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, 
         assert (await staff.open("/staff")).page.select("main a[href='/staff/customers']")
     cable.set("works")
     assert (await guest.open("/checkout")).text(".summary .total") == "Total €25.00"
+
+
+async def test_admins_see_what_orders_has_not_confirmed(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.users.orders_service.WAIT_S", 0.0)
+    shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
+    ada, bob = await shop.register(), await shop.register()
+    await shop.orders.close()
+    await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.at_users)
+    assert "has not confirmed them yet: 1" in (await admin.open("/staff/customers")).text()
+    await (await admin.open(f"/staff/customers/{bob.id}")).submit("block", {"reason": "fraud"})
+    assert "The account is blocked. The order service has not confirmed it yet" in admin.text()
 
 
 @pytest.mark.parametrize("service", ["orders"])

@@ -16,11 +16,10 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.web.paging import Page
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Caller, Role
-from services.shared.work import jobs
 from services.users import credentials, erasure, sessions
 from services.users.administration import UsersQuery
 from services.users.mail_jobs import TOKEN_TTL_S
-from services.users.records import ErasedUser, User, session_key, user_key
+from services.users.records import EVENTS, ErasedUser, User, session_key, user_key
 from tests.services.helpers.account_story import ADA, CAFE, HOME, AccountStory
 from tests.services.helpers.shop import PASSWORD
 
@@ -104,9 +103,9 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
 
     last_order_ms = story.now_ms + TOKEN_GONE_AFTER_S * 1000
     assert erased == ErasedUser(ada, story.now_ms, last_order_ms + 30 * DAY_MS, last_order_ms + 120 * DAY_MS)
-    (job,) = [jobs.decode_job(record.value) async for record in store.scan(prefix=jobs.jobs_of(Service.ORDERS))]
-    assert (job.subject, job.due_ms) == (str(ada), last_order_ms)
-    assert job.arguments == {"by_ms": last_order_ms + 90 * DAY_MS}
+    (event,) = (await EVENTS.read(store, "", 9, ["account.erased"])).events
+    until_ms = last_order_ms + 90 * DAY_MS
+    assert event.data == {"user_id": ada, "tokens_gone_ms": last_order_ms, "addresses_until_ms": until_ms}
 
 
 async def test_an_export_says_whether_it_has_all_activity(story: AccountStory, monkeypatch: pytest.MonkeyPatch) -> None:

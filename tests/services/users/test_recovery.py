@@ -120,10 +120,11 @@ async def test_a_forgotten_password(shop: Shop) -> None:
 
 
 async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+    quiet_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The status, headers and body are the same. So is the amount of work: the requests to the store and the size of
     the writes are counted."""
+    shop = quiet_shop
     ada = await shop.register()
     asked: list[str] = []
     txn, get = shop.users_store.txn, shop.users_store.get

@@ -94,6 +94,7 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     assert (await shop.users.delete("/v1/sessions/current", headers=other.at_users)).status == 204
     erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.at_users)
     assert erasure.status == 200, await erasure.text()
+    await shop.told_orders()
 
     await make_room(store)
     assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the refusal was not stored as the answer"

@@ -322,7 +322,7 @@ async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kv
         listed.write_text(f'{{"erased":{ada.id}}}')
         with closing(Passwords()) as passwords:
             service = UserService(store, passwords, Settings())
-            erased = ErasedList(store, service.erasure, listed)
+            erased = ErasedList(store, service.erasure, service.sessions, listed)
             await store.delete(user_key(ada.id))
             await erased.compare()
             await store.put(user_key(ada.id), account.value)
