@@ -9,7 +9,9 @@ from pathlib import Path
 
 import aiohttp
 
-from services.shared.store.personal_data import SHOP_KEYS
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import keys_key
+from services.shared.web.ended_sessions import ended_of
 from tests.chaos_shop.shop import Shop
 from tests.cluster.harness import run_command, until
 from tests.patience import PATIENCE_S
@@ -63,12 +65,16 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
 
         async def customers_are_back() -> bool:
             """First, the user service erases again who was erased since the backup."""
-            found = await store.range(SHOP_KEYS)
+            found = await store.range(keys_key(Service.USERS))
             return not found.is_from_backup(found.records[0])
+
+        async def orders_knows() -> bool:
+            return any([b"/*" in record.key async for record in store.scan(prefix=ended_of(Service.ORDERS))])
 
         await until(all_are_ready, PATIENCE_S, "the services go on")
         async with cluster.client() as store:
             await until(customers_are_back, PATIENCE_S, "customers can use their accounts")
+            await until(orders_knows, PATIENCE_S, "the order service learns that all sessions have ended")
         await shop_for_a_while(shop, seed=3)
         assert shop.fallen() == []
         assert shop.outcries() == []

@@ -123,6 +123,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "erased-customer": (
         "services/shared/store/test_personal_data.py::test_a_restored_backup_does_not_bring_an_erased_customer_back",
+        "services/test_between_services.py::test_a_restored_order_service_gets_its_events_again",
+        "services/test_between_services.py::test_a_restore_of_users_ends_all_sessions_and_repeats_erasures",
     ),
     # a stolen secret
     "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),

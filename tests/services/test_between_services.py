@@ -219,8 +219,8 @@ async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
             await users.aclose()
             order = await paid.placed()
             await paid.paid(order)
-            await paid.becomes(order, state="confirmed")
-            parcel = {"carrier": "Post", "tracking_number": "1", "lines": [{"sku": "cup", "quantity": 2}]}
+            await paid.payment_becomes(order, "captured")
+            parcel = {"carrier": "Post", "tracking": "1", "lines": [{"sku": "cup", "quantity": 2}]}
             await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
     async with Shop(store, with_users=False, orders_settings=settings) as restarted:
         await restarted.stock(paid.staff, "cup", 1)

@@ -37,7 +37,7 @@ from services.users.credentials import stored_user
 from services.users.email_index import find_account
 from services.users.erased_list import ErasedList
 from services.users.passwords import Passwords
-from services.users.records import user_key
+from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
 from tests.cluster.harness import ClusterProcesses, until
 from tests.patience import PATIENCE_S
@@ -326,6 +326,7 @@ async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kv
             await store.delete(user_key(ada.id))
             await erased.compare()
             await store.put(user_key(ada.id), account.value)
+            assert await store.delete(erased_key(Service.USERS, ada.id))
             await erased.compare()
         assert await store.get(user_key(ada.id)) is None
 
