@@ -1,10 +1,11 @@
 # Three nodes, the shop, a payment provider that moves no money, and a proxy, on one machine:
 #
 #     docker compose --file deploy/container/compose.yaml up --build --detach
-#     curl --insecure https://localhost:8443/v1/products
+#     curl --insecure https://orders.localhost:8443/v1/products
 #
 # This is for tests and for a look at how the parts fit together. One machine is not a safe place for three replicas:
-# docs/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key.
+# docs/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key
+# and its own secrets. two-clusters.yaml gives the user service a cluster of its own.
 name: shop
 
 # All processes of the store and the shop.
@@ -40,11 +41,13 @@ x-node: &node
 
 x-service: &service
   <<: *process
+  # So that a service finds its secrets in /data/secrets.
+  working_dir: /
   depends_on:
     certs: {condition: service_completed_successfully}
 
 services:
-  # Makes the certificates at the first start.
+  # Makes the certificates and the secrets at the first start.
   certs:
     <<: *process
     build: {context: ../.., dockerfile: deploy/container/Containerfile}
@@ -58,14 +61,26 @@ services:
         for node in n1 n2 n3; do
           test -e /certs/$$node.pem || kvstore certs node $$node --address $$node --certs /certs
         done
-        for name in admin users orders worker; do
+        for name in admin users orders worker pages; do
           test -e /certs/$$name.pem || kvstore certs client $$name --certs /certs
         done
-        test -e /certs/proxy.pem || kvstore certs server proxy --address localhost --certs /certs
-        for name in n1 n2 n3 admin users orders worker proxy; do
+        test -e /certs/proxy.pem || kvstore certs server proxy --certs /certs \
+          --address localhost --address users.localhost --address orders.localhost
+        for name in n1 n2 n3 admin users orders worker pages proxy; do
           mkdir -p /certs/for/$$name
           cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
         done
+        secret() {
+          file=/certs/$$1 && shift
+          test -s $$file || (umask 077 && python -c 'import secrets; print(secrets.token_hex(32))' > $$file)
+          for name; do mkdir -p /certs/secrets/$$name && cp -p $$file /certs/secrets/$$name; done
+        }
+        secret USERS_MASTER_KEY users
+        secret ORDERS_MASTER_KEY orders
+        secret USERS_EVENTS_SECRET users orders
+        secret PAGES_SECRET pages
+        secret SANDBOX_PSP_API_KEY orders worker psp
+        secret SANDBOX_PSP_WEBHOOK_SECRETS orders worker psp
 
   # Gives each program an access key, which its certificate proves. Until the store is ready, this fails and starts again.
   access:
@@ -105,48 +120,77 @@ services:
 
   users:
     <<: *service
+    image: ${USERS_IMAGE:-kvstore}
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/users}}
-      - shop:/data
+      - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/users}}
+      - users:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
     networks:
       default: {ipv4_address: 172.30.74.3}
-    command: python -m services users --host 0.0.0.0 --insecure --trusted-proxy 172.30.74.2 --metrics-port 8005
+    command: >
+      python -m services.users --orders-url http://orders:8002 --host 0.0.0.0 --insecure --metrics-port 8005
+      --trusted-proxy 172.30.74.2 --trusted-proxy 172.30.74.5
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8001/readyz?exclude=writes"]
       interval: 10s
   orders:
     <<: *service
+    image: ${ORDERS_IMAGE:-kvstore}
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/orders}}
-      - shop:/data
+      - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/orders}}
+      - orders:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
       SANDBOX_PSP_URL: http://psp:8003
     networks:
       default: {ipv4_address: 172.30.74.4}
-    command: python -m services orders --users-url http://users:8001 --host 0.0.0.0 --insecure --trusted-proxy 172.30.74.2 --metrics-port 8006
+    command: >
+      python -m services.orders --users-url http://users:8001 --host 0.0.0.0 --insecure --metrics-port 8006
+      --trusted-proxy 172.30.74.2 --trusted-proxy 172.30.74.5
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8002/readyz?exclude=writes"]
       interval: 10s
   worker:
     <<: *service
+    image: ${ORDERS_IMAGE:-kvstore}
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/worker}}
-      - shop:/data
+      - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/worker}}
+      - worker:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/worker.pem
       SANDBOX_PSP_URL: http://psp:8003
-    command: python -m services worker --metrics-port 8004
+    command: python -m services.orders worker --metrics-port 8004
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8004/readyz"]
       interval: 10s
+  pages:
+    <<: *service
+    image: ${PAGES_IMAGE:-kvstore}
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/pages}}
+      - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/pages}}
+      - pages:/data
+    environment:
+      KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/pages.pem
+    networks:
+      default: {ipv4_address: 172.30.74.5}
+    command: >
+      python -m services.pages --users-url http://users:8001 --orders-url http://orders:8002 --host 0.0.0.0 --insecure
+      --public-url https://localhost:8443 --trusted-proxy 172.30.74.2 --metrics-port 8007
+    healthcheck:
+      test: [CMD, curl, --fail, --silent, "http://localhost:8000/readyz"]
+      interval: 10s
   psp:
     <<: *service
-    volumes: ["shop:/data"]
+    volumes:
+      - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/psp}}
+      - psp:/data
     command: >
-      python -m services sandbox-psp --host 0.0.0.0 --insecure --data-dir /data/sandbox-psp
+      python -m services.tools sandbox-psp --host 0.0.0.0 --insecure --data-dir /data/sandbox-psp
       --webhook-url http://orders:8002/v1/webhooks/sandbox
 
   proxy:
@@ -160,9 +204,9 @@ services:
     tmpfs: ["/tmp:mode=1777"]
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
+    # Not on a service: if one is down, the proxy serves the others.
     depends_on:
-      users: {condition: service_healthy}
-      orders: {condition: service_healthy}
+      certs: {condition: service_completed_successfully}
     ports: ["8080:80", "8443:443"]
     networks:
       default: {ipv4_address: 172.30.74.2}
@@ -174,12 +218,16 @@ services:
 networks:
   default:
     ipam:
-      config: [{subnet: 172.30.74.0/24}]
+      # Containers without an address of their own get one from `ip_range`. So none takes that of a trusted proxy.
+      config: [{subnet: 172.30.74.0/24, ip_range: 172.30.74.128/25}]
 
 volumes:
   certs:
   n1:
   n2:
   n3:
-  # The first process that needs a secret of the provider writes it here, and the others read it.
-  shop:
+  users:
+  orders:
+  worker:
+  pages:
+  psp:

@@ -36,7 +36,7 @@ groups:
           summary: "The store has {{ $value | humanize1024 }}B. At its quota, it takes no new records"
       # A change of the leader counts twice: one node stops, and another one begins.
       - alert: KvstoreElections
-        expr: sum by (job) (increase(kvstore_leader_changes_total[15m])) > 6
+        expr: sum by (job, cluster) (increase(kvstore_leader_changes_total[15m])) > 6
         labels: {severity: ticket}
         annotations:
           summary: "The leader changes again and again: a machine or a network pauses"
@@ -89,12 +89,12 @@ groups:
           summary: "{{ $labels.service }} on {{ $labels.instance }} does not answer"
       - alert: ShopErrors
         expr: >
-          sum(rate(http_request_seconds_count{status=~"5.."}[5m]))
-          > 0.02 * sum(rate(http_request_seconds_count[5m]))
+          sum by (service) (rate(http_request_seconds_count{status=~"5.."}[5m]))
+          > 0.02 * sum by (service) (rate(http_request_seconds_count[5m]))
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "More than 2 % of all requests fail"
+          summary: "More than 2 % of the requests to {{ $labels.service }} fail"
       # Without any worker, nothing is paid, and no worker can say so. So the missing lag counts as well.
       - alert: ShopJobsLate
         expr: min(jobs_lag_seconds) > 120 or absent(jobs_lag_seconds)
@@ -107,3 +107,16 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A job {{ $labels.kind }} needs a person: {{ $labels.code }}"
+      # An access token is valid for ten minutes. This comes before half of that has passed.
+      - alert: ShopOrdersNotTold
+        expr: max(webhook_lag_seconds{subscriber="orders"}) > 120
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Orders does not learn of ended sessions and erasures: check --orders-url and USERS_EVENTS_SECRET"
+      # Deliveries are given up after three days, so a working day is early enough.
+      - alert: ShopWebhooksLate
+        expr: max by (service, subscriber) (webhook_lag_seconds{subscriber!="orders"}) > 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: "Subscription {{ $labels.subscriber }} of {{ $labels.service }} is more than an hour behind"

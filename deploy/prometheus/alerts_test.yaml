@@ -195,14 +195,17 @@ tests:
         values: 0+100x60
       - series: 'http_request_seconds_count{instance="10.0.0.1:7442", job="shop", service="orders", status="503"}'
         values: 0+1x20 25+5x40
+      # A busy service must not hide the errors of another one.
+      - series: 'http_request_seconds_count{instance="10.0.0.1:7442", job="shop", service="users", status="200"}'
+        values: 0+10000x60
     alert_rule_test:
       - {alertname: ShopErrors, eval_time: 5m}
       - alertname: ShopErrors
         eval_time: 13m
         exp_alerts:
-          - exp_labels: {severity: page}
+          - exp_labels: {severity: page, service: orders}
             exp_annotations:
-              summary: "More than 2 % of all requests fail"
+              summary: "More than 2 % of the requests to orders fail"
   - name: ShopJobsLate
     interval: 15s
     input_series:
@@ -242,3 +245,31 @@ tests:
           - exp_labels: {severity: ticket, kind: pay, code: provider_unknown}
             exp_annotations:
               summary: "A job pay needs a person: provider_unknown"
+  - name: ShopOrdersNotTold
+    interval: 15s
+    input_series:
+      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="users", subscriber="orders"}'
+        values: 0x8 0+15x40
+      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="users", subscriber="7"}'
+        values: 1000x48
+    alert_rule_test:
+      - {alertname: ShopOrdersNotTold, eval_time: 4m}
+      - alertname: ShopOrdersNotTold
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "Orders does not learn of ended sessions and erasures: check --orders-url and USERS_EVENTS_SECRET"
+  - name: ShopWebhooksLate
+    interval: 15s
+    input_series:
+      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="orders", subscriber="7"}'
+        values: 3500+15x20
+    alert_rule_test:
+      - {alertname: ShopWebhooksLate, eval_time: 1m}
+      - alertname: ShopWebhooksLate
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: ticket, service: orders, subscriber: "7"}
+            exp_annotations:
+              summary: "Subscription 7 of orders is more than an hour behind"

@@ -16,6 +16,10 @@ scrape_configs:
       key_file: certs/prometheus.key
     static_configs:
       - targets: ["10.0.0.1:7441", "10.0.0.2:7441", "10.0.0.3:7441"]
+        labels: {cluster: shop}
+
+  # If the user service has a cluster of its own, repeat the job above under another name, with the certificates of that
+  # cluster, its machines, and `labels: {job: kvstore, cluster: users}`.
 
   # Through ../nginx/metrics.conf.
   - job_name: shop
@@ -32,3 +36,5 @@ scrape_configs:
         labels: {service: orders, __metrics_path__: /orders}
       - targets: *machines
         labels: {service: worker, __metrics_path__: /worker}
+      - targets: *machines
+        labels: {service: pages, __metrics_path__: /pages}

@@ -1,15 +1,27 @@
 #!/bin/sh
 # Installs this checkout on Debian 12 or 13, beside any earlier version. Needs the package python3-venv. Run it as root:
 #
-#     deploy/systemd/install.sh
+#     deploy/systemd/install.sh           # all parts
+#     deploy/systemd/install.sh users     # only some of: store users orders pages
 #
-# /opt/kvstore leads to the new version from now on. Processes that run keep their version until you restart them. To go
-# back, let the link /opt/kvstore lead to the earlier directory again. Existing settings in /etc/kvstore stay as they
-# are.
+# Each part has a link to its version: /opt/kvstore for the store, and /opt/shop-users and so on for the services. The
+# other parts keep their version, also if they restart. Restart the parts that you have named. To go back, let the link
+# lead to the earlier directory again. Existing settings in /etc/kvstore stay as they are.
 set -eu
 umask 022
 cd "$(dirname "$0")/../.."
 version=/opt/kvstore-$(date -u +%Y%m%d-%H%M%S)
+test $# -gt 0 || set -- store users orders pages
+
+units_of() {
+    case $1 in
+        store) echo kvstore-node.service kvstore-redis.service kvstore-backup.service kvstore-backup.timer ;;
+        users | pages) echo "kvstore-shop-$1.service" ;;
+        orders) echo kvstore-shop-orders.service kvstore-shop-worker.service kvstore-shop-sandbox-psp.service ;;
+        *) echo "There is no part $1. Choose from: store users orders pages" >&2 && return 2 ;;
+    esac
+}
+units=$(for part; do units_of "$part" || exit; done)
 
 mkdir -p "$version"
 cp -r README.md LICENSE pyproject.toml constraints.txt kvstore services "$version"
@@ -17,16 +29,24 @@ python3 -m venv "$version/.venv"
 PIP_CONSTRAINT=constraints.txt "$version/.venv/bin/pip" install --quiet --use-pep517 "$version[server,shop]"
 "$version/.venv/bin/python" -m compileall -q "$version/services"
 
-install -D -m 644 deploy/systemd/sysusers.conf /etc/sysusers.d/kvstore.conf
+cd deploy/systemd
+install -D -m 644 sysusers.conf /etc/sysusers.d/kvstore.conf
 systemd-sysusers /etc/sysusers.d/kvstore.conf
-install -m 644 deploy/systemd/*.service deploy/systemd/*.timer /etc/systemd/system
-install -D -m 644 -t /etc/systemd/system/kvstore-.service.d deploy/systemd/kvstore-.service.d/hardening.conf
+for file in $units *.service.d/*.conf; do
+    install -D -m 644 "$file" "/etc/systemd/system/$file"
+done
 mkdir -p /etc/kvstore/certs
-for settings in deploy/systemd/*.env; do
-    test -e "/etc/kvstore/$(basename "$settings")" || install -m 600 "$settings" /etc/kvstore
+for settings in *.env; do
+    test -e "/etc/kvstore/$settings" || install -m 600 "$settings" /etc/kvstore
 done
 
-ln -sfn "$version" /opt/kvstore
-ln -sf /opt/kvstore/.venv/bin/kvstore /usr/local/bin/kvstore
+for part; do
+    if [ "$part" = store ]; then
+        ln -sfn "$version" /opt/kvstore
+        ln -sf /opt/kvstore/.venv/bin/kvstore /usr/local/bin/kvstore
+    else
+        ln -sfn "$version" "/opt/shop-$part"
+    fi
+done
 systemctl daemon-reload
-echo "Installed in $version"
+echo "Installed in $version: $*"

@@ -5,6 +5,7 @@ Some tests need a program or a package that not every machine has. They are skip
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import shutil
@@ -14,9 +15,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
+import aiohttp
 import click
 import pytest
 import yaml
+import yarl
 from prometheus_client import CollectorRegistry
 
 from kvstore.cli import main as exit_codes
@@ -25,17 +28,28 @@ from kvstore.server.metrics import registry_of
 from kvstore.server.native import NativeStats
 from kvstore.system.meters import Meter
 from services.__main__ import main as services
+from services.contracts.events import INBOX_PATH
+from services.shared.events.delivery import delivery_metrics
 from services.shared.web.metrics import Metrics
 from services.shared.web.runner import GRACE_S
 from services.shared.work.metrics import WorkMetrics
+from tests.cluster.harness import free_ports, run_command, until
 from tests.imports import ROOT
-from tests.services.helpers.services_page import documents
+from tests.patience import PATIENCE_S
 
 DEPLOY = ROOT / "deploy"
 UNITS = DEPLOY / "systemd"
 ALERTS = DEPLOY / "prometheus" / "alerts.yaml"
 PAGE = ROOT / "docs" / "deploy.md"
-MANIFESTS = sorted(DEPLOY.glob("kubernetes/*.yaml"))
+MANIFESTS = sorted(DEPLOY.glob("kubernetes/**/*.yaml"))
+COMPOSE = DEPLOY / "container" / "compose.yaml"
+# The secrets of each program. It must have these, and no others.
+SECRETS = {
+    "users": {"USERS_MASTER_KEY", "USERS_EVENTS_SECRET"},
+    "orders": {"ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET"},
+    "worker": set(),
+    "pages": {"PAGES_SECRET"},
+}
 
 
 def tool(name: str, package: str) -> str:
@@ -53,6 +67,11 @@ def run(*command: str | Path, cwd: Path) -> str:
     return ran.stderr
 
 
+def documents_of(*command: str | Path) -> list[Any]:
+    """Return the YAML documents that the command prints."""
+    return list(yaml.safe_load_all(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+
+
 def rules() -> list[dict[str, Any]]:
     return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
 
@@ -65,6 +84,11 @@ def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
     text = re.sub(r"^\s*#.*|^Description=.*", "", text, flags=re.M)
     text = re.sub(r"\\\n\s*", " ", text)  # continued lines
     text = re.sub(r"\[([^][]*)\]", lambda found: re.sub(r",\s*", " ", found[1]), text)  # lists of YAML
+    text = (
+        re.sub(r"\n +--", " --", text)
+        .replace("-m services.tools", "-m services")
+        .replace("-m services.", "-m services ")
+    )
     for program, rest in re.findall(r"(kvstore|-m services) ([a-z%$][^\n;|#`]*)", text):
         words = rest.split()
         names = [word for word in words[:2] if re.fullmatch(r"[a-z-]+|[%$]\w+", word) and not word.startswith("-")]
@@ -75,12 +99,12 @@ def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
 def commands(words: list[str]) -> list[click.Command]:
     """Return the commands that are called. A variable may be any of several."""
     group: click.Group = exit_codes.cli if words[0] == "kvstore" else services
-    names = {"$START": ["serve", "join"], "$start": ["serve", "join"], "%i": ["users", "orders", "worker"]}
+    names = {"$START": ["serve", "join"], "$start": ["serve", "join"]}
     found = []
     for name in names.get(words[1], [words[1]]):
         command = group.get_command(click.Context(group), name)
         assert command is not None, f"there is no command {' '.join(words)}"
-        if isinstance(command, click.Group) and not command.invoke_without_command:
+        if isinstance(command, click.Group) and (words[2:] == ["worker"] or not command.invoke_without_command):
             command = command.get_command(click.Context(command), words[2])
             assert command is not None, f"there is no command {' '.join(words)}"
         found.append(command)
@@ -99,7 +123,7 @@ def texts() -> Iterator[tuple[str, str]]:
     for name, program in (
         ("node", "kvstore serve"),
         ("redis", "kvstore redis"),
-        *((name, f"-m services {name}") for name in ("users", "orders", "worker")),
+        *((name, f"-m services {name}") for name in SECRETS),
     ):
         yield (
             f"{name}.env",
@@ -115,6 +139,19 @@ def test_every_command_and_option_exists() -> None:
             assert options <= options_of(command), f"{name}: {' '.join(words)}"
 
 
+def test_each_service_knows_the_other_and_demands_the_second_factor() -> None:
+    needed = {"users": {"--orders-url"}, "orders": {"--users-url"}, "pages": {"--users-url", "--orders-url"}}
+    found = [
+        (words[1], options)
+        for name, text in texts()
+        for words, options in calls(text)
+        if len(words) == 2 and words[1] in needed and name.endswith((".service", ".yaml"))
+    ]
+    assert len(found) == 3 * len(needed)  # systemd, containers, Kubernetes
+    assert all(needed[service] <= options for service, options in found)
+    assert not [path for path in DEPLOY.rglob("*.*") if path.is_file() and "no-second-factor" in path.read_text()]
+
+
 def test_a_node_that_refused_to_start_is_not_started_again() -> None:
     unit = (UNITS / "kvstore-node.service").read_text()
     usage = click.UsageError.exit_code
@@ -122,7 +159,7 @@ def test_a_node_that_refused_to_start_is_not_started_again() -> None:
 
 
 def test_everything_has_time_to_stop() -> None:
-    texts = [path.read_text() for path in (*UNITS.glob("*.service"), DEPLOY / "container/compose.yaml", *MANIFESTS)]
+    texts = [path.read_text() for path in (*UNITS.glob("*.service"), *UNITS.glob("*/*.conf"), COMPOSE, *MANIFESTS)]
     times = re.findall(
         r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: ?\D*)(\d+)", "\n".join(texts)
     )
@@ -150,37 +187,148 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
             run(analyze, "security", f"--root={tmp_path}", "--offline=true", "--threshold=30", unit, cwd=tmp_path)
 
 
-def test_the_compose_file_is_valid() -> None:
+@pytest.mark.parametrize("name", SECRETS)
+def test_each_program_has_its_own_user_ports_and_secrets(name: str) -> None:
+    unit, settings = ((UNITS / file).read_text() for file in (f"kvstore-shop-{name}.service", f"{name}.env"))
+    assert f"User=shop-{name}\nEnvironmentFile=/etc/kvstore/{name}.env\n" in unit
+    assert f"u shop-{name} " in (UNITS / "sysusers.conf").read_text()
+    assert re.findall(r"SocketBindAllow=(\d+)", unit) == re.findall(r"-port (\d+)", unit)
+    assert set(re.findall(r"^(\w+)=", settings, re.M)) == {"KVSTORE_URL", "OPTIONS", *SECRETS[name]}
+    assert re.findall(r"certificate=\S+/(\w+).pem", settings) == [name]
+
+    compose = COMPOSE.read_text()
+    given = {secret for secret, names in re.findall(r"^ +secret ([A-Z_]+) (.*)", compose, re.M) if name in names}
+    assert {secret for secret in given if not secret.startswith("SANDBOX_")} == SECRETS[name]
+    volumes = yaml.safe_load(compose)["services"][name]["volumes"]
+    seen = {volume if isinstance(volume, str) else volume["volume"]["subpath"] for volume in volumes}
+    assert seen == {f"for/{name}", f"secrets/{name}", f"{name}:/data"}
+
+
+def test_the_compose_files_are_valid() -> None:
     pytest.importorskip("check_jsonschema", reason="pip install check-jsonschema")
     check = (sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec")
-    run(*check, "compose.yaml", cwd=DEPLOY / "container")
+    run(*check, "compose.yaml", "two-clusters.yaml", cwd=COMPOSE.parent)
+
+
+def test_with_two_clusters_in_containers_no_service_has_a_certificate_of_the_other() -> None:
+    files = (f"--file={COMPOSE}", f"--file={COMPOSE.with_name('two-clusters.yaml')}")
+    (merged,) = documents_of(tool("docker-compose", "docker-compose"), *files, "config")
+    certs = {
+        name: [volume["source"] for volume in service["volumes"] if volume["target"] == "/certs"]
+        for name, service in merged["services"].items()
+    }
+    assert {name for name in certs if certs[name] == ["users-certs"]} == {
+        "users-certs", "users-access", "u1", "u2", "u3", "users",
+    }  # fmt: skip
 
 
 def test_the_manifests_are_valid() -> None:
     validator = pytest.importorskip("kubernetes_validate", reason="pip install kubernetes-validate")
     for path in MANIFESTS:
         for document in yaml.safe_load_all(path.read_text()):
-            if isinstance(document, dict) and document["kind"] != "Kustomization":
+            if isinstance(document, dict) and path.name != "kustomization.yaml":
                 validator.validate(document, validator.latest_version(), strict=True)
 
 
-def test_proxies_lead_each_path_to_its_service() -> None:
-    location = re.search(r"location ~ (\S+) \{\s*proxy_pass http://users;", (DEPLOY / "nginx/shop.conf").read_text())
-    assert location is not None
-    (ingress,) = (
-        document
-        for document in yaml.safe_load_all((DEPLOY / "kubernetes/network.yaml").read_text())
-        if document["kind"] == "Ingress"
-    )
-    prefixes = {
-        rule["path"].rstrip("/"): rule["backend"]["service"]["name"]
-        for rule in ingress["spec"]["rules"][0]["http"]["paths"]
+@pytest.mark.parametrize(
+    ("layout", "stores"),
+    [
+        ("one-cluster", {"kvstore": {"kvstore", "users", "orders", "worker", "pages"}}),
+        (
+            "two-clusters",
+            {"kvstore": {"kvstore", "orders", "worker", "pages"}, "users-kvstore": {"users-kvstore", "users", "pages"}},
+        ),
+    ],
+)
+def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores: dict[str, set[str]]) -> None:
+    built = documents_of(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes" / layout)
+
+    def specs(*kinds: str) -> dict[str, Any]:
+        return {one["metadata"]["name"]: one["spec"] for one in built if one["kind"] in kinds}
+
+    def apps(selector: Any) -> list[str]:
+        labels = selector.get("matchLabels")
+        return [labels["app"]] if labels else list(selector["matchExpressions"][0]["values"])
+
+    callers = {
+        apps(policy["podSelector"])[0]: {
+            app
+            for rule in policy["ingress"]
+            for source in rule["from"]
+            if "podSelector" in source
+            for app in apps(source["podSelector"])
+        }
+        for policy in specs("NetworkPolicy").values()
     }
-    for service, document in zip(("users", "orders"), documents(), strict=True):
-        for path in document["paths"]:
-            assert bool(re.search(location[1], path)) == (service == "users"), path
-            longest = max((prefix for prefix in prefixes if f"{path}/".startswith(f"{prefix}/")), key=len)
-            assert prefixes[longest] == service, path
+    services = {"users": {"orders", "pages"}, "orders": {"users", "pages"}, "worker": set(), "pages": set()}
+    assert callers == stores | services
+    pods = {name: spec["template"] for name, spec in specs("Deployment", "StatefulSet").items()}
+    assert {pod["metadata"]["labels"]["app"] for pod in pods.values()} == set(callers)
+    for name, pod in pods.items():
+        assert pod["spec"]["securityContext"]["runAsNonRoot"]
+        secrets = re.findall(r'"(?:secretName|secret(?:Key)?Ref": \{[^}]*"name)": "([\w-]+)', json.dumps(pod))
+        assert len(secrets) >= 2
+        assert all(secret.startswith(name) for secret in secrets), secrets
+    routes = {
+        (rule["host"], path["path"]): path["backend"]["service"]["name"]
+        for ingress in specs("Ingress").values()
+        for rule in ingress["rules"]
+        for path in rule["http"]["paths"]
+    }
+    assert routes == {
+        ("shop.example", "/"): "pages",
+        ("users.shop.example", "/"): "users",
+        ("orders.shop.example", "/"): "orders",
+        ("orders.shop.example", INBOX_PATH): "nowhere",
+    }
+
+
+async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:
+    """nginx also plays the services: each answers with its name."""
+    nginx = tool("nginx", "nginx")
+    for words in (["init"], ["server", "proxy"], ["server", "metrics"]):
+        code, _, error = await run_command("certs", *words, "--certs", str(tmp_path))
+        assert code == 0, error
+    text = "".join(path.read_text() for path in DEPLOY.glob("nginx/*.conf")).replace("/etc/nginx/certs", str(tmp_path))
+    for name in ("users", "orders", "pages"):
+        port = re.findall(r"--port (\d+)", (UNITS / f"kvstore-shop-{name}.service").read_text())[0]
+        text += f"server {{ listen 127.0.0.1:{port}; return 200 {name}; }}\n"
+    text = re.sub(r"listen \[::\].*", "", text).replace("listen 127.0.0.1:", "listen ")
+    used = re.findall(r"listen (\d+)", text)
+    ports = dict(zip(used, free_ports(len(used)), strict=True))
+    text = re.sub(
+        r"(listen |server 127.0.0.1:)(\d+)", lambda found: f"{found[1].split()[0]} 127.0.0.1:{ports[found[2]]}", text
+    )
+    text += "".join(f"{kind}_temp_path {tmp_path};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    settings = tmp_path / "nginx.conf"
+    settings.write_text(
+        f"daemon off; master_process off; pid {tmp_path}/pid; events {{}} http {{ access_log off; {text} }}"
+    )
+    process = await asyncio.create_subprocess_exec(nginx, "-c", settings, "-e", "stderr")
+
+    async def listens() -> bool:
+        assert process.returncode is None, "nginx has refused the files"
+        return (tmp_path / "pid").exists()
+
+    async def answer(host: str, path: str) -> str | int:
+        url = yarl.URL(f"https://127.0.0.1:{ports['443']}{path}", encoded=True)
+        async with aiohttp.ClientSession() as session, session.post(url, headers={"Host": host}, ssl=False) as got:
+            return await got.text() if got.ok else got.status
+
+    try:
+        await until(listens, PATIENCE_S, "nginx listens")
+        for host, name in (
+            ("users.shop.example", "users"),
+            ("orders.shop.example", "orders"),
+            ("shop.example", "pages"),
+        ):
+            assert await answer(host, "/v1/events") == name
+        for path in (INBOX_PATH, f"/{INBOX_PATH}?x", INBOX_PATH.replace("-", "%2d"), f"/v1/..{INBOX_PATH}"):
+            assert await answer("orders.shop.example", path) == 404
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
 
 
 # --- metrics ---------------------------------------------------------------------------------------------------------
@@ -228,12 +376,15 @@ def known_metrics() -> dict[str, set[str]]:
     web.ended("GET", "/", 200, 0.0)
     web.publish()
     WorkMetrics(shop, ["pay"], ["code"])
+    sent, lag = delivery_metrics(shop)
+    sent.labels("orders", "delivered")
+    lag.labels("orders")
     found: dict[str, set[str]] = {"up": set()}
     for registry in (registry_of(cast(Any, Node())), shop):
         for family in registry.collect():
             for sample in family.samples:
                 found.setdefault(sample.name, set()).update(sample.labels)
-    return {name: {*labels, "job", "instance", "service"} for name, labels in found.items()}
+    return {name: {*labels, "job", "instance", "service", "cluster"} for name, labels in found.items()}
 
 
 def check_query(query: str, known: dict[str, set[str]]) -> set[str]:

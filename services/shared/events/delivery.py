@@ -56,6 +56,25 @@ _OUTCOMES: Final = ("delivered", "failed", "given_up", "rewound")
 log = structlog.get_logger("services.events")
 
 
+def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
+    """Register and return the metrics of deliveries: the attempts, and the lag in seconds."""
+    sent = Counter(
+        "webhooks",
+        "Attempts by outcome: delivered, failed, or rewound if the receiver asks for earlier events. An event that "
+        "fails for the last time is also given_up.",
+        ("subscriber", "outcome"),
+        registry=registry,
+    )
+    lag = Gauge(
+        "webhook_lag_seconds",
+        "The age of the oldest event that a subscriber still has to get; 0 if there is none.",
+        ("subscriber",),
+        registry=registry,
+        multiprocess_mode="livemax",
+    )
+    return sent, lag
+
+
 class Delivery:
     """Sends webhooks while `run` runs. Subscriptions may have public addresses, and those in the networks `allowed`."""
 
@@ -122,20 +141,7 @@ class Delivery:
 
     async def run(self, registry: CollectorRegistry) -> None:
         """Deliver and sweep until cancelled. If the store is away, wait for it. `registry` gets the metrics."""
-        sent = Counter(
-            "webhooks",
-            "Attempts by outcome: delivered, failed, or rewound if the receiver asks for earlier events. An event that "
-            "fails for the last time is also given_up.",
-            ("subscriber", "outcome"),
-            registry=registry,
-        )
-        lag = Gauge(
-            "webhook_lag_seconds",
-            "The age of the oldest event that a subscriber still has to get; 0 if there is none.",
-            ("subscriber",),
-            registry=registry,
-            multiprocess_mode="livemax",
-        )
+        sent, lag = delivery_metrics(registry)
         async with asyncio.TaskGroup() as group:
             group.create_task(_repeat(self._start_rounds, _GATHER_S))
             group.create_task(_repeat(self.sweep, _SWEEP_EVERY_S, _FIRST_SWEEP_S))

@@ -72,13 +72,16 @@ spec:
             - sh
             - -c
             - |
+              # The name of the StatefulSet, and its first three nodes. These stay as they are when others join.
+              set=${NAME%-*} peers=
+              for node in $set-0 $set-1 $set-2; do peers=$peers,$node=$node.$set:7411/$node.$set:7421; done
               case " $JOIN " in
                 *" $NAME "*) start="join" ;;
-                *) start="serve --peers $PEERS" ;;
+                *) start="serve --peers ${peers#,}" ;;
               esac
               exec kvstore $start --name "$NAME" --data-dir /data/node --certs /certs \
-                --listen 0.0.0.0:7411 --advertise "$NAME.kvstore:7411" \
-                --client-listen 0.0.0.0:7421 --client-advertise "$NAME.kvstore:7421" \
+                --listen 0.0.0.0:7411 --advertise "$NAME.$set:7411" \
+                --client-listen 0.0.0.0:7421 --client-advertise "$NAME.$set:7421" \
                 --http-listen 0.0.0.0:7441
           env:
             - name: NAME
@@ -88,11 +91,6 @@ spec:
             # The URL of an admin key, only while a node joins.
             - name: KVSTORE_URL
               valueFrom: {secretKeyRef: {name: kvstore-join, key: url, optional: true}}
-            # The first three nodes. This stays as it is when others join.
-            - name: PEERS
-              value: "kvstore-0=kvstore-0.kvstore:7411/kvstore-0.kvstore:7421,\
-                kvstore-1=kvstore-1.kvstore:7411/kvstore-1.kvstore:7421,\
-                kvstore-2=kvstore-2.kvstore:7411/kvstore-2.kvstore:7421"
             - name: KVSTORE_CLUSTER_TOKEN
               valueFrom: {secretKeyRef: {name: kvstore, key: token}}
           ports:

@@ -1,0 +1,69 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: orders
+spec:
+  selector: {app: orders}
+  ports:
+    - {name: http, port: 80, targetPort: http}
+---
+# Let your Ingress controller accept bodies of 9 MiB, for the pictures of products.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: orders
+spec:
+  tls:
+    - {hosts: [orders.shop.example], secretName: shop-tls}
+  rules:
+    - host: orders.shop.example
+      http:
+        paths:
+          # The inbox is only for the user service, which does not go through the Ingress.
+          - {path: /v1/user-events, pathType: Prefix, backend: {service: {name: nowhere, port: {name: http}}}}
+          - {path: /, pathType: Prefix, backend: {service: {name: orders, port: {name: http}}}}
+---
+# The Ingress controller runs in the namespace `ingress`, and Prometheus in `monitoring`.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: orders
+spec:
+  podSelector:
+    matchLabels: {app: orders}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: ingress}
+        - podSelector:
+            matchExpressions: [{key: app, operator: In, values: [users, pages]}]
+      ports: [{port: http}]
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports: [{port: metrics}]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: worker
+spec:
+  podSelector:
+    matchLabels: {app: worker}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports: [{port: metrics}]
+---
+# An Ingress cannot refuse a path. But it can lead it to a Service that has no pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: nowhere
+spec:
+  selector: {app: nowhere}
+  ports:
+    - {name: http, port: 80}

@@ -1,0 +1,58 @@
+# The order service. The secret `orders` is its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET, and
+# what your payment provider needs. Add the provider's module to the image, and name it with --provider.
+# The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: orders
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: orders}
+  template:
+    metadata:
+      labels: {app: orders}
+    spec:
+      containers:
+        - name: orders
+          image: kvstore
+          command: [python, -m, services.orders, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
+            --metrics-host, 0.0.0.0, --metrics-port, "8006", --users-url, "http://users"]
+          env:
+            - {name: KVSTORE_CLUSTER_FILE, value: /cluster/orders}
+          envFrom:
+            - secretRef: {name: orders}
+          ports:
+            - {name: http, containerPort: 8002}
+            - {name: metrics, containerPort: 8006}
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: "/readyz?exclude=writes", port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
+          resources:
+            requests: {cpu: 500m, memory: 256Mi}
+            limits: {memory: 1Gi}
+          volumeMounts:
+            - {name: cluster, mountPath: /cluster, readOnly: true}
+            - {name: certs, mountPath: /certs, readOnly: true}
+      volumes:
+        - name: cluster
+          configMap: {name: cluster, optional: true}
+        - name: certs
+          secret: {secretName: orders-certs, defaultMode: 0440}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: orders
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: orders}

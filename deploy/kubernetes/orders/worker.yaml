@@ -1,0 +1,42 @@
+# The workers of the order service. The secret `worker` has KVSTORE_URL, and what your payment provider needs.
+# If a worker ends, another one continues its jobs within ten seconds.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: worker
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: worker}
+  template:
+    metadata:
+      labels: {app: worker}
+    spec:
+      containers:
+        - name: worker
+          image: kvstore
+          command: [python, -m, services.orders, worker, --metrics-host, 0.0.0.0, --metrics-port, "8004", --insecure]
+          env:
+            - {name: KVSTORE_CLUSTER_FILE, value: /cluster/orders}
+          envFrom:
+            - secretRef: {name: worker}
+          ports:
+            - {name: metrics, containerPort: 8004}
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            timeoutSeconds: 5
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
+            limits: {memory: 1Gi}
+          volumeMounts:
+            - {name: cluster, mountPath: /cluster, readOnly: true}
+            - {name: certs, mountPath: /certs, readOnly: true}
+      volumes:
+        - name: cluster
+          configMap: {name: cluster, optional: true}
+        - name: certs
+          secret: {secretName: worker-certs, defaultMode: 0440}

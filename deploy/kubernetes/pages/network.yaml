@@ -1,0 +1,41 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: pages
+spec:
+  selector: {app: pages}
+  ports:
+    - {name: http, port: 80, targetPort: http}
+---
+# Let your Ingress controller accept bodies of 9 MiB, for the pictures of products.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: pages
+spec:
+  tls:
+    - {hosts: [shop.example], secretName: shop-tls}
+  rules:
+    - host: shop.example
+      http:
+        paths:
+          - {path: /, pathType: Prefix, backend: {service: {name: pages, port: {name: http}}}}
+---
+# The Ingress controller runs in the namespace `ingress`, and Prometheus in `monitoring`.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: pages
+spec:
+  podSelector:
+    matchLabels: {app: pages}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: ingress}
+      ports: [{port: http}]
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports: [{port: metrics}]

@@ -1,0 +1,57 @@
+# The pages for browsers. The secret `pages` is their environment: KVSTORE_URL and PAGES_SECRET.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: pages
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: pages}
+  template:
+    metadata:
+      labels: {app: pages}
+    spec:
+      containers:
+        - name: pages
+          image: kvstore
+          command: [python, -m, services.pages, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
+            --metrics-host, 0.0.0.0, --metrics-port, "8007", --users-url, "http://users",
+            --orders-url, "http://orders", --public-url, "https://shop.example"]
+          env:
+            - {name: KVSTORE_CLUSTER_FILE, value: /cluster/orders}
+          envFrom:
+            - secretRef: {name: pages}
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: metrics, containerPort: 8007}
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
+          resources:
+            requests: {cpu: 500m, memory: 256Mi}
+            limits: {memory: 1Gi}
+          volumeMounts:
+            - {name: cluster, mountPath: /cluster, readOnly: true}
+            - {name: certs, mountPath: /certs, readOnly: true}
+      volumes:
+        - name: cluster
+          configMap: {name: cluster, optional: true}
+        - name: certs
+          secret: {secretName: pages-certs, defaultMode: 0440}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: pages
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: pages}

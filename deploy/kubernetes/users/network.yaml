@@ -1,0 +1,42 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: users
+spec:
+  selector: {app: users}
+  ports:
+    - {name: http, port: 80, targetPort: http}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: users
+spec:
+  tls:
+    - {hosts: [users.shop.example], secretName: shop-tls}
+  rules:
+    - host: users.shop.example
+      http:
+        paths:
+          - {path: /, pathType: Prefix, backend: {service: {name: users, port: {name: http}}}}
+---
+# The Ingress controller runs in the namespace `ingress`, and Prometheus in `monitoring`.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: users
+spec:
+  podSelector:
+    matchLabels: {app: users}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: ingress}
+        - podSelector:
+            matchExpressions: [{key: app, operator: In, values: [orders, pages]}]
+      ports: [{port: http}]
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports: [{port: metrics}]
