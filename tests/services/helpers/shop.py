@@ -237,15 +237,12 @@ class Shop:
         """Confirm the email of an account, and give it a role, as an operator would do it."""
 
         async def body(txn: kvstore.Transaction) -> None:
-            user = await move_role(txn, (await read_user(self.store_of_users, txn, user_id)).user, role)
+            before = (await read_user(self.store_of_users, txn, user_id)).user
+            user = await move_role(txn, before, role)
             await write_user(self.store_of_users, txn, msgspec.structs.replace(user, is_email_confirmed=True))
-            details = {"from": Role.CUSTOMER.value, "to": role.value}
-            write(
-                txn,
-                await AuditLog(self.store_of_users, Service.USERS).puts(
-                    Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0
-                ),
-            )
+            if role is not before.role:
+                audit, details = AuditLog(self.store_of_users, Service.USERS), {"from": before.role, "to": role}
+                write(txn, await audit.puts(Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0))
 
         await self.store_of_users.run_transaction(body)
 

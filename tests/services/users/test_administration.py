@@ -178,7 +178,7 @@ async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
     assert await answer.json() == {"ended": 1, "orders_acknowledged": True}
     assert not await is_signed_in(shop, ada)
     answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
-    assert await answer.json() == {"ended": 0}
+    assert await answer.json() == {"ended": 0, "orders_acknowledged": True}
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------
@@ -206,10 +206,16 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
         "target": f"users/{ada.id}", "before": {}, "after": {},
     }  # fmt: skip
     rest = await read(shop, f"/v1/audit?starting_after={page['next_cursor']}", admin)
-    assert [one["action"] for one in rest["data"]] == ["signed_in", "registered"] * 2
+    assert [one["action"] for one in rest["data"]] == [
+        "signed_in",
+        "registered",
+        "signed_in",
+        "role_changed",
+        "registered",
+    ]
     for user_id, actions in (
         (ada.id, ["role_changed", "signed_in", "registered"]),
-        (admin.id, ["role_changed", "signed_in", "registered"]),
+        (admin.id, ["role_changed", "signed_in", "role_changed", "registered"]),
         (0, ["sign_in_failed"]),
     ):
         page = await read(shop, f"/v1/audit?user={user_id}", admin)
