@@ -1,0 +1,141 @@
+"""Reading events in pages and as a stream, who may do it, and the example that does."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import ClientResponse
+
+import kvstore
+from examples import takings
+from services.orders.order.public_events import EVENT_LOG
+from services.shared.events import api, subscriptions
+from services.shared.events.log import KEPT_S
+from services.shared.web import streams
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import problem
+from tests.services.shared.events.conftest import Publisher
+from tests.stores import embedded_store
+
+
+async def ask(publisher: Publisher, token: str, rest: str = "", **headers: str) -> ClientResponse:
+    return await publisher.shop.orders.get(f"/v1/events{rest}", headers={"Authorization": f"Bearer {token}", **headers})
+
+
+async def page(publisher: Publisher, token: str, query: str = "") -> Any:
+    answer = await ask(publisher, token, query)
+    assert answer.status == 200, await answer.text()
+    return await answer.json()
+
+
+def numbers(found: Any) -> list[int]:
+    return [event["data"]["n"] for event in found["data"]]
+
+
+async def test_pages_of_any_size_have_each_event_once_and_a_token_sees_only_its_types(publisher: Publisher) -> None:
+    token = (await publisher.subscribe(types=["order.*"]))["token"]
+    assert await page(publisher, token) == {"data": [], "has_more": False, "next_cursor": None}
+    await publisher.emit((1, 1), (1, 2), (2, 3))
+    await publisher.emit((1, 4), type_="order.expired")
+    await publisher.emit((1, 5), type_="stock.changed")
+    for limit in (1, 2, 5):
+        pages = [await page(publisher, token, f"?limit={limit}")]
+        while pages[-1]["has_more"]:
+            pages.append(await page(publisher, token, f"?limit={limit}&starting_after={pages[-1]['next_cursor']}"))
+        assert [n for one in pages for n in numbers(one)] == [1, 2, 3, 4]
+    last = pages[-1]["next_cursor"]
+    assert (await page(publisher, token, f"?starting_after={last}"))["next_cursor"] == last
+    assert numbers(await page(publisher, token, "?type=order.expired,stock.*")) == [4]
+    assert numbers(await page(publisher, publisher.admin.token, "?type=order.expired,stock.*")) == [4, 5]
+    await problem(await ask(publisher, token, "?type=order.expird"), 400, "invalid_parameter")
+
+
+async def test_a_cursor_that_is_too_old_or_lost_in_a_restore_is_refused(publisher: Publisher) -> None:
+    token, store = publisher.admin.token, publisher.shop.store
+    await publisher.emit((1, 1), (1, 2))
+    first, second = (event["id"] for event in (await page(publisher, token))["data"])
+    publisher.clock.ahead_s = KEPT_S - 3600
+    await publisher.delivery.sweep()
+    assert numbers(await page(publisher, token)) == [1, 2]
+    publisher.clock.ahead_s = KEPT_S + 3600
+    await publisher.delivery.sweep()
+    await publisher.emit((1, 3))
+    await problem(await ask(publisher, token, f"?starting_after={first}"), 410, "cursor_expired")
+    found = await page(publisher, token, f"?starting_after={second}")  # it has missed nothing
+    assert numbers(found) == [3]
+
+    # After a second restore of one backup, another event has the same key. After a first one, none has.
+    [record] = (await store.range(prefix=EVENT_LOG.prefix)).records
+    await store.put(record.key, b'[1,[["order.expired","orders/2",{}]]]')
+    await problem(await ask(publisher, token, f"?starting_after={found['next_cursor']}"), 410, "cursor_unknown")
+    await store.delete(record.key)
+    refused = await ask(publisher, token, "/stream", **{"Last-Event-ID": found["next_cursor"]})
+    await problem(refused, 410, "cursor_unknown")
+    await problem(await ask(publisher, token, "/stream", **{"Last-Event-ID": "7"}), 400, "malformed_request")
+
+
+async def test_a_stream_resumes_and_ends_with_its_subscription(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "_CHECK_EVERY_S", 0.0)
+    monkeypatch.setattr(streams, "POLL_EVERY_S", 0.02)
+    made = await publisher.subscribe(types=["order.*"])
+    await publisher.emit((1, 1), (1, 2))
+    first, second = (event["id"] for event in (await page(publisher, made["token"]))["data"])
+    async with asyncio.timeout(PATIENCE_S):
+        stream = (await ask(publisher, made["token"], "/stream", **{"Last-Event-ID": first})).content
+        assert await stream.readuntil(b"\n\n") == b"retry: 1000\n\n"
+        assert (await stream.readuntil(b"\n\n")).startswith(f"id: {second}\nevent: order.confirmed\ndata: ".encode())
+        await publisher.emit((1, 3))
+        assert (await stream.readuntil(b"\n\n")).endswith(b'"data":{"n":3}}\n\n')
+        await publisher.emit((1, 4), type_="stock.changed")
+        last = (await page(publisher, made["token"]))["next_cursor"]
+        assert await stream.readuntil(b"\n\n") == f"id: {last}\n\n".encode()
+        await publisher.did("DELETE", f"/{made['id']}")
+        assert await stream.read() == b""
+
+
+async def test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders, staff = publisher.shop.orders, await publisher.shop.staff()
+    old = await publisher.subscribe(url="https://books.example/a-password")
+    await problem(await orders.get("/v1/events"), 401, "authentication_required")
+    await problem(await ask(publisher, staff.token), 403, "forbidden")
+    await problem(await orders.post("/v1/subscriptions", json={"name": "x"}, headers=staff.once()), 403, "forbidden")
+    for path in ("/v1/subscriptions", "/v1/orders"):
+        await problem(await orders.get(path, headers={"Authorization": f"Bearer {old['token']}"}), 401, "invalid_token")
+    new = await publisher.did("POST", f"/{old['id']}/rotate", {})
+    await page(publisher, old["token"])
+    newest = await publisher.did("POST", f"/{old['id']}/rotate", {"overlap_s": 0})
+    await page(publisher, newest["token"])
+    for token in (old["token"], new["token"], newest["token"][:-1], "kvsub_", "kvsub_1_é"):
+        await problem(await ask(publisher, token), 401, "invalid_token")
+
+    entries = await (await orders.get("/v1/audit", headers=publisher.admin.headers)).text()
+    assert (entries.count("rotate_subscription"), entries.count("books.example")) == (2, 1)
+    assert "a-password" not in entries
+    for fields in ({"url": "https://10.0.0.1/"}, {"types": ["account.*"]}):
+        await problem(await publisher.ask("PATCH", f"/{old['id']}", fields), 422, "invalid_body")
+    monkeypatch.setattr(subscriptions, "SUBSCRIPTIONS_MAX", 2)
+    answers = await asyncio.gather(*(publisher.ask("POST", "", {"name": "x"}) for _ in range(3)))
+    assert sorted(answer.status for answer in answers) == [201, 409, 409]
+    assert len((await publisher.did("GET", ""))["data"]) == 2
+
+
+async def test_the_example_counts_each_order_once(publisher: Publisher, tmp_path: Path) -> None:
+    assert len(Path(takings.__file__).read_text(encoding="utf-8").splitlines()) <= 80
+    shop, buyer = publisher.shop, await publisher.shop.customer()
+    await shop.stock(publisher.admin, "cup", 100, price=1250)
+    headers = {"Authorization": f"Bearer {(await publisher.subscribe())['token']}"}
+    async with aiohttp.ClientSession(shop.orders.make_url(""), headers=headers) as orders:
+        for placed in (1, 2):
+            assert (await shop.order(buyer, {"cup": 2})).status == 201
+            own: kvstore.Client
+            async with embedded_store(tmp_path / "takings") as own:  # it starts again, and three copies race
+                await asyncio.gather(*(takings.take_page(own, orders) for _ in range(3)))
+                assert await takings.read_sums(own) == {"orders": placed, "ordered EUR": placed * 2500}
