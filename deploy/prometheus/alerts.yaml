@@ -97,11 +97,28 @@ groups:
           summary: "More than 2 % of the requests to {{ $labels.service }} fail"
       # Without any worker, nothing is paid, and no worker can say so. So the missing lag counts as well.
       - alert: ShopJobsLate
-        expr: min(jobs_lag_seconds) > 120 or absent(jobs_lag_seconds)
+        expr: min(jobs_lag_seconds{service="worker"}) > 120 or absent(min(jobs_lag_seconds{service="worker"}))
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Payments and refunds wait: there are too few workers, or none works"
+      # Until the order service has these events, it does not know of ended sessions and of erased accounts.
+      - alert: ShopOrdersBehindUsers
+        expr: max(webhook_lag_seconds{subscriber="orders"}) > 120
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The order service does not take the events of the user service"
+      - alert: ShopSubscriberLags
+        expr: max by (service, subscriber) (webhook_lag_seconds{subscriber!="orders"}) > 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: "Subscription {{ $labels.subscriber }} of {{ $labels.service }} is more than an hour behind"
+      - alert: ShopEventsGivenUp
+        expr: sum by (service, subscriber) (increase(webhooks_total{outcome="given_up"}[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "Events for subscription {{ $labels.subscriber }} of {{ $labels.service }} were given up"
       - alert: ShopJobsParked
         expr: sum by (kind, code) (increase(jobs_ended_total{outcome="parked"}[15m])) > 0
         labels: {severity: ticket}

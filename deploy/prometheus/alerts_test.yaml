@@ -232,6 +232,45 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "Payments and refunds wait: there are too few workers, or none works"
+  - name: ShopOrdersBehindUsers
+    interval: 15s
+    input_series:
+      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="users", subscriber="orders"}'
+        values: 0x8 0+15x40
+    alert_rule_test:
+      - {alertname: ShopOrdersBehindUsers, eval_time: 3m}
+      - alertname: ShopOrdersBehindUsers
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "The order service does not take the events of the user service"
+  - name: ShopSubscriberLags
+    interval: 15s
+    input_series:
+      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="orders", subscriber="7"}'
+        values: 3400+15x40
+    alert_rule_test:
+      - {alertname: ShopSubscriberLags, eval_time: 2m}
+      - alertname: ShopSubscriberLags
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: ticket, service: orders, subscriber: "7"}
+            exp_annotations:
+              summary: "Subscription 7 of orders is more than an hour behind"
+  - name: ShopEventsGivenUp
+    interval: 15s
+    input_series:
+      - series: 'webhooks_total{instance="10.0.0.1:7442", job="shop", service="orders", subscriber="7", outcome="given_up"}'
+        values: 0x8 1x80
+    alert_rule_test:
+      - {alertname: ShopEventsGivenUp, eval_time: 2m}
+      - alertname: ShopEventsGivenUp
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: ticket, service: orders, subscriber: "7"}
+            exp_annotations:
+              summary: "Events for subscription 7 of orders were given up"
   - name: ShopJobsParked
     interval: 15s
     input_series:

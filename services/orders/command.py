@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from ipaddress import IPv4Network, IPv6Network
 from typing import Any
 
 import click
@@ -18,6 +19,7 @@ from services.shared.command_line import (
     metrics_options,
     serve,
     serving_options,
+    webhook_network_option,
 )
 from services.shared.options import print_done
 from services.shared.store.owners import Service
@@ -37,6 +39,7 @@ def provider_options(command: F) -> F:
 @endpoints_option("orders")
 @serving_options(8002)
 @allowance_option(4096)
+@webhook_network_option
 @click.option(
     "--users-url", default="http://127.0.0.1:8001", show_default=True,
     help="Address of the user service, which publishes the keys that verify tokens.",
@@ -76,6 +79,7 @@ def main(
     unpaid_orders: int,
     unpaid_pieces: int,
     customer_kib_per_day: int,
+    webhook_networks: tuple[IPv4Network | IPv6Network, ...],
     **options: Any,
 ) -> None:
     """Run the order service: from products to returns.
@@ -107,6 +111,7 @@ def main(
         pay_within_s=pay_within_minutes * 60,
         limits=limits,
         allowance=allowance("orders", customer_kib_per_day),
+        webhook_networks=webhook_networks,
     )
     serve("orders", partial(create_app, settings=settings), **options)
 

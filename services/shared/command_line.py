@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from ipaddress import ip_network
 from typing import Any, Final, TypeVar
 
 import click
@@ -122,6 +123,23 @@ def allowance_option(default_kib: int) -> Callable[[F], F]:
         help="The most that one customer may have this service store in a day, in KiB. 0: no limit. An order of ten"
         " products takes some 5 KiB, and any other change 1 or 2. Each worker process counts for itself.",
     )
+
+
+def webhook_network_option(command: F) -> F:
+    def parsed(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[object, ...]:
+        try:
+            return tuple(map(ip_network, texts))
+        except ValueError as error:
+            raise click.BadParameter(f"{error}. Give an address, or a network such as 10.1.0.0/16") from None
+
+    return click.option(
+        "--webhook-network",
+        "webhook_networks",
+        multiple=True,
+        callback=parsed,
+        help="An internal address or network to which subscriptions may send webhooks, such as 10.1.0.0/16. May be"
+        " repeated. Without it, webhooks go only to public addresses.",
+    )(command)
 
 
 def serving_options(default_port: int) -> Callable[[F], F]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from functools import partial
+from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from services.shared.command_line import (
     endpoints_option,
     serve,
     serving_options,
+    webhook_network_option,
 )
 from services.shared.options import print_done
 from services.shared.store.connecting import connect_service
@@ -28,6 +30,7 @@ from services.shared.store.owners import Service
 @endpoints_option("users", Service.USERS)
 @serving_options(8001)
 @allowance_option(512)
+@webhook_network_option
 @click.option(
     "--mailer", help="module:function that returns your mailer. Default: write mails to files, for development."
 )
@@ -71,6 +74,7 @@ def main(
     order_days: int,
     erased_list: Path,
     customer_kib_per_day: int,
+    webhook_networks: tuple[IPv4Network | IPv6Network, ...],
     **options: Any,
 ) -> None:
     """Run the user service: accounts and sessions.
@@ -108,6 +112,7 @@ def main(
         erased_list=erased_list,
         subscribers=(orders_subscriber(orders_url, users_secrets()),) if orders_url else (),
         allowance=allowance("users", customer_kib_per_day),
+        webhook_networks=webhook_networks,
     )
     serve("users", partial(create_app, settings=settings), **options)
 

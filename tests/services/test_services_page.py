@@ -18,6 +18,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.orders import job_handlers
 from services.orders.order.draft import ATTENTION_CODES_MAX
 from services.orders.payments import reconciliation_rules
@@ -29,6 +30,7 @@ from services.users.command import create_staff as create_staff_command
 from services.users.mailers import Mail, load_mailer, send
 from services.users.service import create_staff
 from tests.cluster.harness import ROOT
+from tests.services.helpers.event_history import check_every_change_has_its_event
 from tests.services.helpers.order_picture import draw
 from tests.services.helpers.page_lines import Shell, functions_of, lines_of
 from tests.services.helpers.paid_shop import PaidShop
@@ -85,6 +87,12 @@ async def test_every_curl_line_gets_the_answer_that_the_page_shows(
         for line in lines_of(TEXT):
             await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["THIRD"]
+    await check_every_change_has_its_event(store)  # here, because the lines have used every endpoint
+
+
+def test_the_page_about_events_has_every_type() -> None:
+    table = (DOCS / "events.md").read_text(encoding="utf-8").partition("## The types")[2]
+    assert set(re.findall(r"`([a-z]+\.[a-z_]+)`", table)) == {*ORDER_TYPES, *USER_TYPES}
 
 
 async def test_the_stand_in_behaves_like_curl(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> None:

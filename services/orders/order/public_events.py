@@ -16,15 +16,9 @@ from services.shared.store.owners import Service
 
 
 def placed(order: Order) -> Happened:
-    """Return the one event that placing an order writes. Its changes of stock follow from it."""
-    data = {
-        "order_id": order.id,
-        "user_id": order.user_id,
-        "total": order.total,
-        "currency": order.currency,
-        "lines": [{"sku": line.sku, "quantity": line.quantity} for line in order.lines],
-    }
-    return events.ORDER_PLACED, events.order(order.id), data
+    """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
+    lines = {line.sku: line.quantity for line in order.lines}
+    return events.ORDER_PLACED, "", {"of": (order.id, order.user_id, order.total, order.currency, lines)}
 
 
 def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> Happened:
@@ -50,15 +44,19 @@ def of_product(sku: str, *, is_new: bool = False) -> Happened:
     return events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED, events.product(sku), {"sku": sku}
 
 
-def _implied(stored: Happened) -> Iterator[Happened]:
-    type_, subject, data = stored
+def _expand(stored: Happened) -> Iterator[Happened]:
+    type_, _, data = stored
     if type_ != events.ORDER_PLACED:
+        yield stored
         return
-    if not data["total"]:
-        yield "order.confirmed", subject, {"order_id": data["order_id"], "user_id": data["user_id"]}
-    for line in data["lines"]:
-        reserved, allocated = (line["quantity"], 0) if data["total"] else (0, line["quantity"])
-        yield stock_changed(line["sku"], -line["quantity"], reserved, allocated, order_id=data["order_id"])
+    order_id, user_id, total, currency, quantities = data["of"]
+    subject, ids = events.order(order_id), {"order_id": order_id, "user_id": user_id}
+    lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
+    yield type_, subject, {**ids, "total": total, "currency": currency, "lines": lines}
+    if not total:  # an order that costs nothing is confirmed at once, and its stock is allocated
+        yield "order.confirmed", subject, ids
+    for sku, quantity in quantities.items():
+        yield stock_changed(sku, -quantity, *((quantity, 0) if total else (0, quantity)), order_id=order_id)
 
 
-EVENT_LOG: Final = EventLog(Service.ORDERS, _implied)
+EVENT_LOG: Final = EventLog(Service.ORDERS, _expand)

@@ -58,14 +58,14 @@ class Batch(NamedTuple):
 
 
 class EventLog:
-    """The log of one service. `implied` returns the events that follow from a stored one. Readers get them after it,
-    and the writer does not pay for them. Its results must never change, because they decide the ids. Events
+    """The log of one service. `expand` returns the events that a stored one stands for. So a hot path can write a
+    short form. The number and the order of its results must never change, because they decide the ids. Events
     of the types `lasting` are kept for ever for the shop's own services (`read_lasting_too`)."""
 
     def __init__(
         self,
         service: Service,
-        implied: Callable[[Happened], Iterable[Happened]] = lambda _: (),
+        expand: Callable[[Happened], Iterable[Happened]] = lambda one: (one,),
         lasting: Collection[str] = (),
     ) -> None:
         self.service = service
@@ -73,7 +73,7 @@ class EventLog:
         self.end = kvstore.prefix_end(self.prefix)
         self.newest = kvstore.Range(self.prefix, self.end, limit=1, reverse=True)
         self._swept = service.prefix + b"event-swept"
-        self._implied = implied
+        self._expand = expand
         self._lasting_types = lasting
         self._lasting = service.prefix + b"event-lasting/"
 
@@ -90,7 +90,7 @@ class EventLog:
         """Return the events in a record of the log."""
         at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
         place, source, time = _place(record).decode(), f"/{self.service}", timestamp(at_ms)
-        happened = (one for first in stored for one in (first, *self._implied(first)))
+        happened = (one for short in stored for one in self._expand(short))
         return [
             Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data, trace)
             for n, (type_, subject, data) in enumerate(happened)

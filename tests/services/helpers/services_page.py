@@ -83,6 +83,8 @@ def _who(operation: dict[str, Any]) -> str:
     role = re.search(r"For (staff|admin)\.$", operation.get("description", ""))
     if role is not None:
         return role[1]
+    if "token of a subscription" in operation.get("description", ""):
+        return "subscription, admin"
     return "signed in" if operation["security"] and {} not in operation["security"] else "anyone"
 
 
@@ -164,6 +166,7 @@ PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
         "reasons": reasons,
         "options": lambda: options("orders", "worker"),
     },
+    "events.md": {},
     "pages.md": {"options": lambda: options("pages")},
 }
 

@@ -45,6 +45,7 @@ from services.tools.audit.findings import Findings
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, number_of, state_index_key
 from services.tools.audit.stock import PRODUCT_CHECKS, ProductStock, Promised
+from tests.services.orders.order_events import checked_operations
 from tests.services.orders.order_shelf import Account, Bank, Shelf
 
 ORDER_ID = 12
@@ -167,7 +168,7 @@ class OrderRules(RuleBasedStateMachine):
         except Problem as refused:
             problem = refused
         else:
-            self.shelf.write(draft.operations())
+            self.shelf.write(checked_operations(draft))
             return True
         assert problem.kind.status in (404, 409, 422)
         assert found == self.full_order()  # the rules did not change their arguments
@@ -525,13 +526,13 @@ class OrderRules(RuleBasedStateMachine):
         """Apply an answer of the bank. It is never refused, so a `Problem` fails the test."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
-        self.shelf.write(draft.operations())
+        self.shelf.write(checked_operations(draft))
 
     def finish(self, job: Job, decide: Callable[[Draft], object]) -> None:
         """Like `JobRun.finish`: the changes of a job and its end are one transaction."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
-        operations = draft.operations()
+        operations = checked_operations(draft)
         written = {one.key if isinstance(one, kvstore.Put) else one.start for one in operations
                    if isinstance(one, kvstore.Put | kvstore.Delete)}  # fmt: skip
         self.shelf.write([*operations, *([] if job.key in written else [kvstore.Delete(job.key)])])

@@ -165,9 +165,9 @@ async def test_the_indexes_stay_correct_with_simultaneous_writers(store: kvstore
 def test_a_change_of_a_product_writes_only_changed_index_entries() -> None:
     before = Product("cup", "Blue cup", 1, "EUR", 1, category="kitchen", created_ms=1)
     same = product_operations(Product("cup", "Blue cup", 2, "EUR", 2, category="kitchen", created_ms=1), before)
-    assert len(same) == 1
+    assert [type(one) for one in same] == [kvstore.Put, kvstore.Append]
     moved = product_operations(Product("cup", "Red cup", 2, "EUR", 2, category="kitchen", created_ms=1), before)
-    assert moved[1:] == [
+    assert moved[1:-1] == [
         kvstore.Put(b"orders/product-word/red/cup", b""),
         kvstore.Delete(b"orders/product-word/blue/cup"),
     ]

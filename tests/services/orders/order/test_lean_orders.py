@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from services.orders.order.public_events import EVENT_LOG
 from services.orders.order.records import decode_order, order_key
 from services.shared.store.records import encode
 from tests.services.helpers.paid_shop import PaidShop
@@ -54,12 +55,15 @@ async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
     written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
     size_bytes = sum(len(one.key) + len(one.value) for one in written)
     print(f"{len(written)} records, {size_bytes} bytes")
-    assert len(written) == 8
-    assert size_bytes < 1300
+    [event_bytes] = [len(one.key) + len(one.value) for one in written if one.key.startswith(EVENT_LOG.prefix)]
+    assert len(written) == 9
+    assert event_bytes < 150
+    assert size_bytes - event_bytes < 1300
 
 
 async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
-    """docs/performance.md has this figure. Records under a lease are left out, because they end after a day."""
+    """docs/performance.md has this figure. Records under a lease and the log of events are left out, because they
+    end."""
 
     async def size_after_an_order() -> int:
         order = await paid.placed({"cup": 2})
@@ -68,7 +72,8 @@ async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"})
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
         await paid.becomes(order, state="completed")
-        return sum([len(one.key) + len(one.value) async for one in paid.shop.store.scan(b"", b"") if not one.lease])
+        records = [one async for one in paid.shop.store.scan(b"", b"") if not one.key.startswith(EVENT_LOG.prefix)]
+        return sum(len(one.key) + len(one.value) for one in records if not one.lease)
 
     before = await size_after_an_order()
     size_bytes = await size_after_an_order() - before

@@ -1,0 +1,47 @@
+"""Compares the events in a store with the history of its records."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+
+import kvstore
+from services.contracts.events import ORDER_TYPES, USER_TYPES
+from services.orders.order.public_events import EVENT_LOG
+from services.users.records import EVENTS
+
+# The records whose changes have events. The group is the id in the subject.
+_TOLD = (
+    (re.compile(r"orders/(?:order-event|order-note)/(\d+)/"), "orders"),
+    (re.compile(r"orders/user-orders/\d+/\d+/(\d+)"), "orders"),
+    (re.compile(r"orders/(?:product|stock|picture/product)/([^/]+)"), "products"),
+    (re.compile(r"users/(?:user|address)/(\d+)"), "users"),
+)
+
+
+async def check_every_change_has_its_event(store: kvstore.Client) -> None:
+    """Check that each transaction has an event for each thing that it changed, and that the events of stock add up to
+    the stock. The store must still have its whole history."""
+    told: dict[int, set[str]] = defaultdict(set)
+    stock: Counter[str] = Counter()
+    for log, types in ((EVENT_LOG, ORDER_TYPES), (EVENTS, USER_TYPES)):
+        async for record in store.scan(prefix=log.prefix):
+            for event in log.events_of(record):
+                assert event.type in types
+                assert "@" not in str(event.data)
+                told[event.revision].add(event.subject)
+                if event.type == "stock.changed":
+                    names = ("on_hand", "reserved", "allocated")
+                    stock.update({f"orders/stock/{event.data['sku']}/{name}": event.data[name] for name in names})
+    assert stock == Counter({one.key.decode(): int(one.value) async for one in store.scan(prefix=b"orders/stock/")})
+    last = max(told)
+    seen = set()
+    async with store.watch(b"", b"", from_revision=1) as changes:
+        async for change in changes:
+            for pattern, kind in _TOLD:
+                if found := pattern.match(change.key.decode(errors="replace")):
+                    seen.add(pattern)
+                    assert f"{kind}/{found[1]}" in told[change.revision], f"{change.key!r} has no event"
+            if change.revision >= last:
+                break
+    assert len(seen) == len(_TOLD)

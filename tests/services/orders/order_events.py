@@ -1,0 +1,48 @@
+"""Checks that a change of an order tells other services of all that they can see of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+import kvstore
+from services.contracts.events import ORDER_TYPES
+from services.orders.order.bodies import order_of, part_body
+from services.orders.order.draft import Draft, parts_of
+from services.orders.order.public_events import EVENT_LOG
+from services.orders.order.records import DECODERS, Part
+
+
+def checked_operations(draft: Draft) -> list[kvstore.Operation]:
+    """Return the writes of a draft. Fail if the order or one of its parts looks different without an event."""
+    operations, before = draft.operations(), draft._before
+    records = (
+        kvstore.Record(kvstore.append_key(one.prefix, 1), one.value, 1, 1, 1)
+        for one in operations
+        if isinstance(one, kvstore.Append)
+    )
+    events = [event for record in records for event in EVENT_LOG.events_of(record)]
+    assert {event.type for event in events} <= set(ORDER_TYPES)
+    assert not any("reason" in event.data for event in events)
+    if order_of(draft.order) != order_of(before.order):
+        assert any(event.subject.startswith("orders/") for event in events)
+    if draft.order.state is not before.order.state:
+        assert f"order.{draft.order.state}" in [event.type for event in events]
+    told = {(event.type.partition(".")[0], event.data.get("attempt", event.data.get("number"))) for event in events}
+    for kind in DECODERS:
+        for number, part in parts_of(draft, kind).items():
+            old = parts_of(before, kind).get(number)
+            assert part is old or _seen(part) == _seen(old) or (kind.machine.noun, number) in told, part
+    stock = {
+        f"orders/stock/{event.data['sku']}/{name}".encode(): event.data[name]
+        for event in events
+        for name in ("on_hand", "reserved", "allocated")
+        if event.data.get(name)
+    }
+    assert stock == {one.key: one.delta for one in operations if isinstance(one, kvstore.Add)}
+    return operations
+
+
+def _seen(part: Part | None) -> Any:
+    return part and part_body(msgspec.structs.replace(part, updated_ms=0))
