@@ -34,6 +34,7 @@ NAVIGATION = {
         "docs/services": "Services",
         "docs/payments": "Payment providers",
         "docs/site/providers": "Their interface",
+        "docs/events": "Events",
         "docs/traces": "Traces",
         "docs/users": "The user service",
         "docs/orders": "The order service",

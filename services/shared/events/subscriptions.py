@@ -54,7 +54,7 @@ OVERLAP_MAX_S: Final = 24 * 3600  # time enough to deploy a receiver with the ne
 TOKEN_PREFIX: Final = "kvsub_"  # noqa: S105  # not a secret
 
 Url = Annotated[
-    str, Meta(min_length=1, max_length=2000, pattern=r"\A[!-~]+\Z", examples=["https://books.example.com/webhooks"])
+    str, Meta(min_length=1, max_length=2000, pattern=r"\A[!-~]+\Z", examples=["https://books.example/webhooks"])
 ]
 Types = Annotated[
     tuple[Annotated[str, Meta(max_length=40, examples=["order.*"])], ...],

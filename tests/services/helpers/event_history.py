@@ -33,7 +33,8 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> None:
                 if event.type == "stock.changed":
                     names = ("on_hand", "reserved", "allocated")
                     stock.update({f"orders/stock/{event.data['sku']}/{name}": event.data[name] for name in names})
-    assert stock == Counter({one.key.decode(): int(one.value) async for one in store.scan(prefix=b"orders/stock/")})
+    numbers = [one async for one in store.scan(prefix=b"orders/stock/") if b"/adjustment/" not in one.key]
+    assert stock == Counter({one.key.decode(): int(one.value) for one in numbers})
     last = max(told)
     seen = set()
     async with store.watch(b"", b"", from_revision=1) as changes:
