@@ -11,7 +11,7 @@ SECRETS: Final = {
     "USERS_EVENTS_SECRET": "what-users-tells-orders-in-tests",
     "KVSTORE_CLUSTER_FILE": "none",  # each test has another cluster, and all have the same working directory
     "SANDBOX_PSP_API_KEY": "sk_tests",
-    "SANDBOX_PSP_WEBHOOK_SECRETS": "whsec_tests",
+    "SANDBOX_PSP_WEBHOOK_SECRETS": "the-webhook-secret-of-the-tests",
     "SEED_PASSWORD": "walk-the-shop-42",
     "SHOPPERS_PASSWORD": "shoppers buy things",
 }

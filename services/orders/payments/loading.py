@@ -17,6 +17,7 @@ import aiohttp
 
 from services.orders.payments.provider import Provider
 from services.orders.payments.sandbox import SandboxProvider
+from services.shared.events.signatures import configured_secrets
 from services.shared.private_files import renewed_secret
 from services.shared.web.serve import load_function
 
@@ -34,9 +35,7 @@ class SandboxSecrets(NamedTuple):
 
 def sandbox_secrets() -> SandboxSecrets:
     """Return the secrets that the shop and the sandbox share. Raises `kvstore.StartupError`."""
-    return SandboxSecrets(
-        renewed_secret("SANDBOX_PSP_API_KEY", str), renewed_secret("SANDBOX_PSP_WEBHOOK_SECRETS", str.split)
-    )
+    return SandboxSecrets(renewed_secret("SANDBOX_PSP_API_KEY", str), configured_secrets("SANDBOX_PSP_WEBHOOK_SECRETS"))
 
 
 def open_sandbox(session: aiohttp.ClientSession, url: str = SANDBOX_URL) -> SandboxProvider:

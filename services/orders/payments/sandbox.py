@@ -21,7 +21,6 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from services.orders.payments import signatures
 from services.orders.payments.provider import (
     LIST_MAX,
     Authorise,
@@ -43,6 +42,7 @@ from services.orders.payments.provider import (
     WebhookEvent,
     is_request_key,
 )
+from services.shared.events import signatures
 from services.shared.private_files import Renewed, newest
 from services.shared.strict_json import decode_strictly
 
@@ -50,7 +50,6 @@ from services.shared.strict_json import decode_strictly
 TIMEOUT_S: Final = 10.0
 CONNECT_TIMEOUT_S: Final = 3.0  # a lost SYN packet is sent again after a second, so two may be lost
 ANSWER_BYTES_MAX: Final = 256 * 1024  # a page of a list has about 40 KiB
-SIGNATURE_HEADER: Final = "Sandbox-Signature"
 
 _STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
 # 429: too many requests. 401 and 403: the provider does not accept the shop's API key. The operator can correct that,
@@ -133,10 +132,10 @@ class SandboxProvider:
         *,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
-        """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or an empty
-        one."""
-        if not newest(webhook_secrets) or not all(newest(webhook_secrets)):
-            raise ValueError("give at least one webhook secret, and no empty one")
+        """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or a
+        malformed one."""
+        if not [signatures.key_of(secret) for secret in newest(webhook_secrets)]:
+            raise ValueError("give at least one webhook secret")
         self._session = session
         self._url = url.rstrip("/")
         self._api_key = api_key
@@ -180,10 +179,11 @@ class SandboxProvider:
     # --- webhooks -----------------------------------------------------------------------------------------------------
 
     def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> WebhookEvent | None:
-        secrets = [secret.encode() for secret in newest(self._secrets)]
-        signatures.check(headers.get(SIGNATURE_HEADER), secrets, body, now_s)
         try:
+            signatures.verify(headers, newest(self._secrets), body, now_s)
             event = decode_strictly(_event_decoder, body)
+        except signatures.BadSignature as error:
+            raise InvalidWebhook(error.code, str(error)) from None
         except msgspec.DecodeError as error:
             raise InvalidWebhook("body_invalid", str(error)[:200]) from None
         # An operation that a person made at the provider's desk has another key. Then use the key of the charge. If

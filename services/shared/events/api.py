@@ -98,7 +98,7 @@ class EventEndpoints:
         self._streams = streams
 
     @_reader_get("/v1/events", {200: EventPage}, problems=_READING)
-    async def list_events(self, call: Call, query: EventsQuery) -> web.Response:
+    async def list_all_events(self, call: Call, query: EventsQuery) -> web.Response:
         """List the events of this service
 
         Send the token of a subscription, or that of an admin. The oldest event comes first. With a filter, a page may

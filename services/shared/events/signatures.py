@@ -44,7 +44,7 @@ class BadSignature(Exception):
 
 def new_secret() -> str:
     """Return a random secret: `whsec_` and 32 bytes in base64."""
-    return _PREFIX + base64.b64encode(token_bytes(_SECRET_BYTES)).decode()
+    return secret_of(token_bytes(_SECRET_BYTES))
 
 
 def key_of(secret: str) -> bytes:
@@ -59,19 +59,30 @@ def key_of(secret: str) -> bytes:
 
 
 def users_secrets() -> Callable[[], list[str]]:
-    """Return a function that returns the present secrets for the user service's events to the order service. They are
-    the words of the secret `USERS_VARIABLE` (`private_files.py`). Raises `kvstore.StartupError`."""
-    return renewed_secret(USERS_VARIABLE, _secrets_in)
+    """Return a function that returns the present secrets for the user service's events to the order service. Raises
+    `kvstore.StartupError`."""
+    return configured_secrets(USERS_VARIABLE)
 
 
-def _secrets_in(text: str) -> list[str]:
-    words = text.split()
-    if len(words) > SIGNATURES_MAX or any(len(word) < _SECRET_BYTES_MIN for word in words):
-        raise kvstore.StartupError(
-            f"{USERS_VARIABLE} needs at most {SIGNATURES_MAX} secrets, one in each line, and each with at least "
-            f"{_SECRET_BYTES_MIN} characters"
-        )
-    return [_PREFIX + base64.b64encode(word.encode()).decode() for word in words]
+def configured_secrets(variable: str) -> Callable[[], list[str]]:
+    """Return a function that returns the present secrets of a setting (`private_files.py`). Each of its words is one.
+    Raises `kvstore.StartupError`."""
+
+    def secrets_in(text: str) -> list[str]:
+        words = text.split()
+        if len(words) > SIGNATURES_MAX or any(len(word) < _SECRET_BYTES_MIN for word in words):
+            raise kvstore.StartupError(
+                f"{variable} needs at most {SIGNATURES_MAX} secrets, one in each line, and each with at least "
+                f"{_SECRET_BYTES_MIN} characters"
+            )
+        return [secret_of(word.encode()) for word in words]
+
+    return renewed_secret(variable, secrets_in)
+
+
+def secret_of(key: bytes) -> str:
+    """Return the secret with these bytes, as the standard writes it."""
+    return _PREFIX + base64.b64encode(key).decode()
 
 
 def sign(secrets: Sequence[str], message_id: str, body: bytes, now_s: float) -> dict[str, str]:

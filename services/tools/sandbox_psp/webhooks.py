@@ -8,8 +8,6 @@ sent before its change is on the disk.
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import hmac
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -17,6 +15,7 @@ from typing import Final
 
 import aiohttp
 
+from services.shared.events.signatures import sign
 from services.shared.private_files import Renewed, newest
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.failures import Failure, Failures, plan_of
@@ -31,7 +30,6 @@ TIMEOUT_S: Final = 5.0  # the merchant only has to store the event
 ATTEMPTS_MAX: Final = 16
 BACKOFF_MIN_S: Final = 0.5
 BACKOFF_MAX_S: Final = 60.0
-HEADER: Final = "Sandbox-Signature"
 
 
 class Webhooks:
@@ -128,8 +126,7 @@ class Webhooks:
     async def _post(self, event: Event, body: bytes) -> bool:
         headers = {
             "Content-Type": "application/json",
-            HEADER: signature([secret.encode() for secret in newest(self._secrets)], body, time.time()),
-            "Sandbox-Event": event.id,
+            **sign(newest(self._secrets), event.id, body, time.time()),
         }
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         async with self._at_once:
@@ -144,11 +141,3 @@ class Webhooks:
     def _end(self, event: Event, how: str) -> None:
         self.counts[how] += 1
         self._books.commit(Change(event_done=event.id))
-
-
-def signature(secrets: Sequence[bytes], body: bytes, now_s: float) -> str:
-    """Return the signature header: `t=…,v1=…`. `t` is the time in seconds. There is one `v1` for each secret: the
-    HMAC-SHA256 of `t.body`."""
-    stamp = str(int(now_s)).encode()
-    made = [hmac.new(secret, stamp + b"." + body, hashlib.sha256).hexdigest() for secret in secrets]
-    return ",".join([f"t={int(now_s)}", *(f"v1={one}" for one in made)])

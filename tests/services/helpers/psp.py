@@ -16,13 +16,14 @@ from multidict import CIMultiDictProxy
 
 from services.orders.payments.provider import Authorise, Charge, Operation, Succeeded, request_key
 from services.orders.payments.sandbox import SandboxProvider
+from services.shared.events.signatures import secret_of
 from services.tools.sandbox_psp.failures import Settings
 from services.tools.sandbox_psp.process import Options, sandbox
 from tests.cluster.harness import until
 from tests.environment import SECRETS
 from tests.patience import PATIENCE_S
 
-API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"]
+API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], secret_of(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
 # How long to wait for an answer that does not come. Real answers take a few milliseconds.
 IMPATIENT_S = 0.3
 _orders = count(1)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 from services.orders.erasure import FORGET_CUSTOMER
+from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.cluster.harness import until
@@ -16,7 +18,7 @@ from tests.services.helpers.shop import problem
 
 async def test_a_forged_webhook_changes_nothing(paid: PaidShop) -> None:
     body = b'{"id": "evt_1", "type": "charge.authorised", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}'
-    for headers in ({}, {"Sandbox-Signature": "t=1,v1=00"}):
+    for headers in ({}, sign([new_secret()], "evt_1", body, time.time())):
         answer = await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
         await problem(answer, 400, "invalid_webhook")
     assert (await paid.shop.store.range(prefix=b"orders/inbox/")).records == ()

@@ -22,8 +22,7 @@ from aiohttp.test_utils import TestServer
 
 from kvstore.server import http as node_http
 from kvstore.system.env import system_environment
-from services.orders.payments.sandbox import SIGNATURE_HEADER
-from services.orders.payments.signatures import sign
+from services.shared.events.signatures import sign
 from services.shared.web.connections import BoundedRunner
 from services.shared.web.tokens import Role
 from tests.cluster.harness import ROOT
@@ -63,7 +62,7 @@ JSON = [
 _SOURCE = "".join(file.read_text() for file in sorted((ROOT / "services").rglob("*.py")))
 HEADERS = sorted(
     {"Host", "Cookie", "Content-Encoding", "If-Match", "X-Forwarded-For", "X-Request-Id", "traceparent", "Range"}
-    | {SIGNATURE_HEADER, *re.findall(r'headers\.get\("([A-Za-z-]+)"', _SOURCE)} - {"Transfer-Encoding"}
+    | {*sign([], "", b"", 0), *re.findall(r'headers\.get\("([A-Za-z-]+)"', _SOURCE)} - {"Transfer-Encoding"}
 )
 PAGE_PARAMETERS = sorted(set(re.findall(r'parameter\("(\w+)"', _SOURCE)))
 EVENT = {"id": "evt_1", "type": "charge.updated", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}
@@ -99,7 +98,7 @@ class Valid:
         if self.fields is not None:
             headers["Content-Type"] = "application/x-www-form-urlencoded" if self.is_form else "application/json"
         if "/webhooks/" in self.path:
-            headers[SIGNATURE_HEADER] = sign([WEBHOOK_SECRET.encode()], body, time.time())
+            headers |= sign([WEBHOOK_SECRET], "evt_1", body, time.time())
         lines = {name: value.encode() for name, value in headers.items()} | {"Content-Length": b"%d" % len(body)}
         if part == "header":
             lines[chance.choice(HEADERS)] = text
@@ -242,6 +241,6 @@ async def test_no_request_gets_an_internal_error(pages: Pages, node_port: int, r
 )  # fmt: skip
 async def test_a_signed_webhook_with_a_hostile_body_is_refused(pages: Pages, members: bytes) -> None:
     body = b'{%b,"type":"charge.updated","key":"1:1:authorise","charge":"ch_1","created_ms":1}' % members
-    headers = {SIGNATURE_HEADER: sign([WEBHOOK_SECRET.encode()], body, time.time())}
+    headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
     answer = await pages.paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
     assert (answer.status, (await answer.json(content_type=None))["code"]) == (400, "invalid_webhook")

@@ -10,12 +10,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 
-from services.orders.payments import signatures
 from services.orders.payments.loading import open_sandbox
 from services.orders.payments.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
-from services.orders.payments.sandbox import SIGNATURE_HEADER
 from services.pages.app import checked_site
 from services.pages.cookie import Cookies, Memory
+from services.shared.events.signatures import secret_of, sign
 from services.shared.private_files import secret_file
 
 OLD, NEW = "o" * 32, "n" * 32
@@ -58,9 +57,9 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
             await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
         assert shown == [f"Bearer {NEW}"]
         now_s = time.time()
-        provider.verify({SIGNATURE_HEADER: signatures.sign([NEW.encode()], body, now_s)}, body, now_s)
+        provider.verify(sign([secret_of(NEW.encode())], "e", body, now_s), body, now_s)
         with pytest.raises(InvalidWebhook):
-            provider.verify({SIGNATURE_HEADER: signatures.sign([OLD.encode()], body, now_s)}, body, now_s)
+            provider.verify(sign([secret_of(OLD.encode())], "e", body, now_s), body, now_s)
 
 
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from services.orders.payments.sandbox import SIGNATURE_HEADER
-from services.orders.payments.signatures import sign
 from services.shared.local_shop import FIRST
 from services.shared.private_files import SECRETS, access_key, secret
+from services.shared.events.signatures import secret_of, sign
+from tests.services.helpers.psp import WEBHOOK_SECRET
 from tests.services.helpers.shop import Shop, problem
 
 VARIABLES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
@@ -35,12 +35,11 @@ async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Clien
     body = json.dumps(event).encode()
 
     async with Shop(store, with_users=False) as shop:
-        for known in ("whsec_sandbox", "whsec_tests"):
-            headers = {SIGNATURE_HEADER: sign([known.encode()], body, time.time())}
-            answer = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
-            await problem(answer, 400, "invalid_webhook")
+        headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
+        answer = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+        await problem(answer, 400, "invalid_webhook")
         kept = (SECRETS / VARIABLES[1]).read_text().strip()
-        headers = {SIGNATURE_HEADER: sign([kept.encode()], body, time.time())}
+        headers = sign([secret_of(kept.encode())], "evt_1", body, time.time())
         assert (await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from standardwebhooks import Webhook
 
 from services.orders.payments.provider import Capture, Operation, Refund, RequiresAction, Void
-from services.orders.payments.signatures import check
 from services.tools.sandbox_psp import webhooks
 from tests.services.helpers.psp import WEBHOOK_SECRET, Psp, a_payment, of
 
@@ -59,7 +59,7 @@ async def test_a_refused_webhook_is_repeated(tmp_path: Path, monkeypatch: pytest
         await psp.settled(delivered=1, failed_attempts=3)
         assert len({json.loads(body)["id"] for _, body in psp.merchant.taken}) == 1
         for headers, body in psp.merchant.taken:
-            check(headers["Sandbox-Signature"], [WEBHOOK_SECRET.encode()], body, time.time())
+            Webhook(WEBHOOK_SECRET).verify(body, dict(headers))
 
 
 async def test_a_webhook_that_is_always_refused_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

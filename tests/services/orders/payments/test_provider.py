@@ -36,13 +36,13 @@ from services.orders.payments.provider import (
     request_key,
 )
 from services.orders.payments.sandbox import SandboxProvider
-from services.orders.payments.signatures import TOLERANCE_S, sign
+from services.shared.events.signatures import TOLERANCE_S, new_secret, sign
 from tests.cluster.harness import free_ports
 from tests.services.helpers.psp import Psp, a_payment, of
 
 NOW_S = 1_800_000_000.5
 BODY = b'{"id":"evt_1"}'
-NEW, OLD = b"whsec_new", b"whsec_old"
+NEW = new_secret()
 
 
 # --- keys and requests ------------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ async def test_webhooks_of_the_provider_are_understood(tmp_path: Path) -> None:
         charge = await psp.authorised(payment)
         await psp.merchant.has(1)
         headers, body = psp.merchant.taken[0]
-        signed_s = int(headers["Sandbox-Signature"].partition(",")[0][2:])
+        signed_s = int(headers["webhook-timestamp"])
         event = psp.provider.verify(headers, body, signed_s)
         assert event is not None
         assert (event.kind, event.key, event.charge_id) == ("charge.authorised", payment.key, charge.id)
@@ -232,25 +232,25 @@ async def test_webhooks_of_the_provider_are_understood(tmp_path: Path) -> None:
             psp.provider.verify(headers, body, signed_s + TOLERANCE_S + 1)
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
             psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_s)
-        other = SandboxProvider(psp.session, psp.url, "", ["whsec_other"])
+        other = SandboxProvider(psp.session, psp.url, "", [NEW])
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
             other.verify(headers, body, signed_s)
 
 
 def signed(body: bytes) -> CIMultiDict[str]:
-    return CIMultiDict({"sandbox-signature": sign([NEW], body, NOW_S)})
+    return CIMultiDict(sign([NEW], "evt_1", body, NOW_S))
 
 
 async def test_signed_but_invalid_webhooks_are_refused() -> None:
     async with aiohttp.ClientSession() as session:
-        provider = SandboxProvider(session, "http://127.0.0.1", "", [NEW.decode()])
+        provider = SandboxProvider(session, "http://127.0.0.1", "", [NEW])
         for body in (b"", b"{", b"[]", b'{"id": 1}', b"\xff"):
             with pytest.raises(InvalidWebhook, match="body_invalid"):
                 provider.verify(signed(body), body, NOW_S)
         # The provider's account may have other users with keys of their own.
         body = b'{"id":"evt_1","type":"charge.authorised","key":"subscription 5","charge":"ch_1","created_ms":1}'
         assert provider.verify(signed(body), body, NOW_S) is None
-        for secrets in ([], [""], ["good", ""]):
+        for secrets in ([], [""], [NEW, ""]):
             with pytest.raises(ValueError):
                 SandboxProvider(session, "http://127.0.0.1", "", secrets)
 
@@ -286,7 +286,7 @@ async def answering(
     app.router.add_route("*", "/{path:.*}", answer)
     async with TestServer(app) as server, aiohttp.ClientSession() as session:
         url = str(server.make_url("/"))
-        yield SandboxProvider(session, url, "sk", ["whsec"], timeout_s=10.0), asked
+        yield SandboxProvider(session, url, "sk", [NEW], timeout_s=10.0), asked
 
 
 ERROR = b'{"error":{"code":"some_rule","message":"No"}}'
@@ -353,7 +353,7 @@ async def test_the_requests_of_the_adapter() -> None:
 async def test_with_an_unreachable_provider_the_outcome_is_unknown() -> None:
     (port,) = free_ports(1)
     async with aiohttp.ClientSession() as session:
-        provider = SandboxProvider(session, f"http://127.0.0.1:{port}", "sk", ["whsec"])
+        provider = SandboxProvider(session, f"http://127.0.0.1:{port}", "sk", [NEW])
         with pytest.raises(ProviderUnknown) as caught:
             await provider.authorise(a_payment())
         assert caught.value.code == "connection_lost"

@@ -20,6 +20,7 @@ from services.orders.order.public_events import EVENT_LOG
 from services.shared.events import delivery, rounds, sending
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
+from services.shared.events.log import KEPT_S
 from services.shared.events.rounds import RETRIES_S, Subscriber
 from services.shared.events.sending import is_allowed, send, webhook_session, why_refused
 from services.shared.events.signatures import new_secret
@@ -119,6 +120,25 @@ async def test_a_slow_receiver_loses_nothing_when_rounds_end_early(
     await publisher.settled(number)
     for subject in range(5):
         assert [n for n in receiver.got if n % 5 == subject] == list(range(subject, 20, 5))
+
+
+async def test_all_events_for_a_dead_receiver_are_given_up_though_few_get_their_turn(
+    publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "_PAUSE_S", 0.0)
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    receiver.refused = set(range(20))
+    await publisher.emit(*((n, n) for n in range(20)))
+    await publisher.settled(number)
+    ticks = iter(range(10**6))
+    monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests in a round
+    publisher.clock.ahead_s = RETRIES_S
+    await publisher.settled(number)
+    assert len((await publisher.did("GET", f"/{number}/given-up"))["data"]) == 20
+    assert len(receiver.tried) == 24
+    publisher.clock.ahead_s = KEPT_S + 3600
+    await publisher.delivery.sweep()
+    assert (await publisher.did("GET", f"/{number}/given-up"))["data"] == []
 
 
 async def test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured(

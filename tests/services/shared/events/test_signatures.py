@@ -1,0 +1,48 @@
+"""Signatures of webhooks: they agree with a library of others, can be rotated, and are refused if wrong or old."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+from standardwebhooks import Webhook
+
+from services.shared.events.signatures import SIGNATURES_MAX, TOLERANCE_S, BadSignature, secret_of, sign, verify
+
+NOW_S = 1_800_000_000
+BODY = b'{"id":"evt_1"}'
+NEW, OLD = secret_of(b"n" * 24), secret_of(b"o" * 24)
+GOOD = sign([NEW], "evt_1", BODY, NOW_S)
+
+
+def test_a_signature_equals_that_of_the_library() -> None:
+    assert GOOD["webhook-signature"] == Webhook(NEW).sign("evt_1", datetime.fromtimestamp(NOW_S, UTC), BODY.decode())
+
+
+def test_secrets_are_rotated_without_a_gap() -> None:
+    assert verify(GOOD, [OLD, NEW], BODY, NOW_S - TOLERANCE_S) == "evt_1"  # the receiver gets the new secret first
+    verify(sign([NEW, OLD], "evt_1", BODY, NOW_S), [OLD], BODY, NOW_S + TOLERANCE_S)  # or the sender does
+    verify(GOOD | {"webhook-signature": f"v1a,abc {GOOD['webhook-signature']}"}, [NEW], BODY, NOW_S)
+
+
+@pytest.mark.parametrize(
+    ("changed", "code"),
+    [
+        *(({name: ""}, "signature_missing") for name in GOOD),
+        ({"webhook-id": "evt.1"}, "signature_malformed"),
+        ({"webhook-timestamp": "-1"}, "signature_malformed"),
+        ({"webhook-signature": "v1,é"}, "signature_malformed"),
+        ({"webhook-signature": " ".join([GOOD["webhook-signature"]] * (SIGNATURES_MAX + 1))}, "signature_malformed"),
+        ({"webhook-signature": "nonsense"}, "signature_wrong"),
+        ({"webhook-id": "evt_2"}, "signature_wrong"),
+        ({"webhook-timestamp": str(NOW_S + 1)}, "signature_wrong"),
+        (sign([OLD], "evt_1", BODY, NOW_S), "signature_wrong"),
+        (sign([NEW], "evt_1", BODY + b" ", NOW_S), "signature_wrong"),
+        (sign([NEW], "evt_1", BODY, NOW_S - TOLERANCE_S - 1), "signature_expired"),
+        (sign([NEW], "evt_1", BODY, NOW_S + TOLERANCE_S + 1), "signature_expired"),
+    ],
+)
+def test_signatures_that_are_refused(changed: dict[str, str], code: str) -> None:
+    with pytest.raises(BadSignature) as caught:
+        verify(GOOD | changed, [NEW], BODY, NOW_S)
+    assert caught.value.code == code
