@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from services.shared.events.signatures import secret_of, sign
 from services.shared.local_shop import FIRST
 from services.shared.private_files import SECRETS, access_key, secret
-from services.shared.events.signatures import secret_of, sign
 from tests.services.helpers.psp import WEBHOOK_SECRET
 from tests.services.helpers.shop import Shop, problem
 
