@@ -33,7 +33,7 @@ from services.tools.sandbox_psp.process import run, settings_of
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import ServiceProcess
-from tests.services.helpers.psp import API_KEY, Psp, a_payment, of, psp_options
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, Psp, a_payment, of, psp_options
 
 
 async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> 
     unknown: set[str] = set()
     killed: list[int] = []
     async with aiohttp.ClientSession() as session:
-        provider = SandboxProvider(session, psp.url, API_KEY, ["whsec"])
+        provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
 
         async def pay(payment: Authorise) -> None:
             try:
@@ -243,13 +243,13 @@ async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path
     """The real process resets connections and holds them open. Its end waits for none of them."""
     psp = ServiceProcess("sandbox-psp", None, tmp_path, "--data-dir", str(tmp_path / "psp"))
     async with psp, aiohttp.ClientSession() as session:
-        impatient = SandboxProvider(session, psp.url, API_KEY, ["whsec"], timeout_s=0.3)
+        impatient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)
         for failure in ("reset_after", "timeout_after"):
             payment = a_payment(f"tok_{failure}")
             with pytest.raises(ProviderUnknown):
                 await impatient.authorise(payment)
             assert isinstance(await impatient.find(payment.key), Succeeded)
-        patient = SandboxProvider(session, psp.url, API_KEY, ["whsec"])
+        patient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
         held = asyncio.ensure_future(patient.authorise(a_payment("tok_timeout_after")))
 
         async def is_held() -> bool:

@@ -20,7 +20,7 @@ from services.tools.audit.run import audit
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
 from tests.services.helpers.shop import problem
 
 
@@ -216,7 +216,9 @@ async def test_a_wrong_api_key_does_not_end_a_payment_or_refund(paid: PaidShop, 
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", refuse)
     async with TestServer(app) as server:
-        paid.provider = SandboxProvider(paid.session, str(server.make_url("")), "sk_wrong", ["s"], timeout_s=0.5)
+        paid.provider = SandboxProvider(
+            paid.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
+        )
         paid._working = [paid.start_worker()]
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
         other = await paid.placed({"cup": 1})
