@@ -219,6 +219,14 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "planted-script": ("services/pages/test_safety.py::test_the_words_of_a_stranger_never_become_a_script",),
     "closed-pages": ("services/pages/test_safety.py::test_each_visitor_gets_only_the_pages_of_the_role",),
     "false-payment": ("services/orders/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
+    "hostile-receiver": (
+        "services/shared/events/test_delivery.py::test_no_spelling_of_an_internal_address_is_reached",
+        "services/shared/events/test_delivery.py::test_answers_that_are_endless_slow_or_redirects",
+        "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
+    ),
+    "foreign-events": (
+        "services/shared/events/test_reading.py::test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else",
+    ),
     # a program
     "foreign-records": (
         "kvstore/state/test_rights.py",

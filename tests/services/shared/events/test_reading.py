@@ -10,7 +10,6 @@ import aiohttp
 import pytest
 from aiohttp import ClientResponse
 
-import kvstore
 from examples import takings
 from services.orders.order.public_events import EVENT_LOG
 from services.shared.events import api, subscriptions
@@ -135,7 +134,6 @@ async def test_the_example_counts_each_order_once(publisher: Publisher, tmp_path
     async with aiohttp.ClientSession(shop.orders.make_url(""), headers=headers) as orders:
         for placed in (1, 2):
             assert (await shop.order(buyer, {"cup": 2})).status == 201
-            own: kvstore.Client
             async with embedded_store(tmp_path / "takings") as own:  # it starts again, and three copies race
                 await asyncio.gather(*(takings.take_page(own, orders) for _ in range(3)))
                 assert await takings.read_sums(own) == {"orders": placed, "ordered EUR": placed * 2500}
