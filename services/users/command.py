@@ -168,7 +168,7 @@ def reset_second_factor(endpoints: str, email: str) -> None:
     async def reset() -> int:
         from services.users.service import reset_second_factor as remove
 
-        async with connect_service(endpoints, is_command=True) as store:
+        async with connect_service(endpoints, Service.USERS, is_command=True) as store:
             return (await remove(store, email)).id
 
     print_done(f"Account {uvloop.run(reset())} has no second factor now. Sign in, and enrol a new one.")
