@@ -1,23 +1,28 @@
 """Our own services under `python -m bench http`: three nodes with fsync on, and one service with two processes.
 
-The accounts are written directly into the store, because registering would hash a password for each. The product and
-its stock are created through the service, as staff would do it.
+The store has only the records of that service. The user service's own code writes the accounts, encrypted as in a real
+shop. They are not registered over HTTP, because that would hash a password for each. The product and its stock are
+created through the order service, as staff would do it.
 """
 
 from __future__ import annotations
 
+import asyncio
+import os
 import secrets
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
+import kvstore
 from bench import machine
 from bench.cluster import Cluster, environment
 from bench.people import People
 from bench.processes import Server, free_ports
+from bench.results import BenchError
 from bench.websystem import (
     CURRENCY,
     PRICE,
@@ -29,12 +34,17 @@ from bench.websystem import (
     send,
     wait_ready,
 )
-from kvstore.protocol import model
+from services.shared.store.master_keys import MASTER_KEY
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.web.public_keys import COPY_KEY
-from services.users.records import encode, user_key
+from services.users.accounts import account_puts
+from services.users.email_index import email_key
+from services.users.records import encode
 from services.users.signing_keys import SIGNING_KEYS
 
 _SERVICES = {Workload.ORDERS: "orders", Workload.USERS: "users"}
+_ACCOUNTS_AT_ONCE = 100  # an account takes six operations, and a transaction may have 1,024
 
 
 class _Stock(Struct, frozen=True):
@@ -55,7 +65,9 @@ class Shop:
 
     def start(self, scratch: Path, people: People) -> None:
         self._cluster.start(scratch)
-        self._cluster.prepare(_records(people))
+        for variable in MASTER_KEY.values():
+            os.environ.setdefault(variable, secrets.token_urlsafe(24))  # otherwise it would be a file in ./data
+        asyncio.run(self._write_records(people))
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
         service = _SERVICES[self.workload]
@@ -97,6 +109,22 @@ class Shop:
             self._service = None
         self._cluster.stop()
 
+    async def _write_records(self, people: People) -> None:
+        """Write the keys for tokens, and the accounts. Raises BenchError."""
+        try:
+            async with kvstore.connect(",".join(self._cluster.endpoints)) as store:
+                if self.workload is Workload.ORDERS:
+                    await store.put(COPY_KEY, encode(people.ring.public()))
+                    return
+                await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(people.ring, SHOP))
+                for at in range(0, len(people.customers), _ACCOUNTS_AT_ONCE):
+                    writes: list[kvstore.Operation] = []
+                    for one in people.customers[at : at + _ACCOUNTS_AT_ONCE]:
+                        writes += await account_puts(store, one.user, await email_key(store, one.user.email))
+                    await store.txn(success=writes)
+        except kvstore.KvError as error:
+            raise BenchError(f"cannot write the records of the service: {error}") from None
+
     def _put_product(self, people: People) -> None:
         headers = {"Authorization": f"Bearer {people.staff_token}", "Content-Type": "application/json"}
         product = {"name": PRODUCT_NAME, "price": PRICE, "currency": CURRENCY}
@@ -104,10 +132,3 @@ class Shop:
         headers["Idempotency-Key"] = secrets.token_hex(16)
         received = {"delta": STOCK, "reason": "received"}
         send("POST", f"{self.url}/v1/products/{SKU}/stock", headers, msgspec.json.encode(received))
-
-
-def _records(people: People) -> Iterator[model.Mutation]:
-    yield model.Put(SIGNING_KEYS, encode(people.ring))
-    yield model.Put(COPY_KEY, encode(people.ring.public()))
-    for customer in people.customers:
-        yield model.Put(user_key(customer.user.id), encode(customer.user))

@@ -4,7 +4,7 @@
 
 This file always comes from the working tree, but all its imports come from the tree in the current directory. Only the
 `bench` package of a commit knows the options, records and tokens of that commit. So use only names here that older
-commits also have. The result is written to SCRATCH/result.json.
+commits also have, with the same parameters. The result is written to SCRATCH/result.json.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench import http, load, people, workloads
+from bench import http, load, workloads
 from bench.cluster import Cluster
 from bench.exits import exit_code
+from bench.http import _rounds
 from bench.results import BenchError, Measurement
 from bench.shop import Shop
 from bench.websystem import Workload
@@ -38,14 +39,11 @@ def check_imports(tree: Path) -> None:
 
 
 def _measure(workload: str, connections: int, warmup_s: float, window_s: float, scratch: Path) -> Measurement:
+    if workload in list(Workload):
+        options = http.Options(peers=(), rounds=1, users=USERS, warmup_s=warmup_s, window_s=window_s)
+        [one] = _rounds([Shop("kvstore", Workload(workload))], options, Wrk("wrk"), scratch, Console(quiet=True))
+        return one
     with ExitStack() as stack:
-        if workload in list(Workload):
-            options = http.Options(peers=(), warmup_s=warmup_s, window_s=window_s)
-            everyone = people.make(USERS)
-            shop = Shop("kvstore", Workload(workload))
-            stack.callback(shop.stop)
-            shop.start(scratch, everyone)
-            return http.measure(shop, everyone, options, Wrk("wrk"), scratch)
         cluster = Cluster([])
         stack.callback(cluster.stop)
         cluster.start(scratch)
