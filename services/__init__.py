@@ -1,6 +1,5 @@
-"""The shop: a user service, an order service and a worker, which keep all their data in kvstore.
+"""The shop: a user service, an order service with its workers, and pages for browsers.
 
-You can run any number of each process, and each may be killed at any moment. Everything that they share is in the
-store: accounts, the keys that sign access tokens, products, stock, carts, orders, payments. They use only the public
-API of `kvstore`.
+You can run any number of each process, and each may be killed at any moment. A service keeps all its records in its own
+part of a store, and talks to another service only over HTTP. All of them use only the public API of `kvstore`.
 """

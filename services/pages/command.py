@@ -44,8 +44,15 @@ def main(
 
     They need both services, and ask the store only for its status. To try them, type `make run`.
 
-    PAGES_SECRET encrypts the cookies. If it is not set, the command makes a file for it in data/secrets. Start both
-    services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one client.
+    \b
+    Variables:
+      KVSTORE_URL           the cluster that /cluster shows
+      KVSTORE_USERS_URL     a second one, if the user service has its own
+      KVSTORE_CLUSTER_FILE  a file that keeps the id of the first
+      PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
+
+    Start both services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one
+    client.
     """
     from services.pages.app import checked_site, create_app
     from services.pages.cluster.demo_controls import DemoControls
