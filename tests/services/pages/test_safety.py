@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from yarl import URL
 
 from services.pages import visit
@@ -51,6 +53,18 @@ async def test_the_words_of_a_stranger_never_become_a_script(pages: Pages) -> No
         assert "<script>" not in staff.html
         assert staff.headers is not None
         assert "default-src 'none'; script-src 'sha256-" in staff.headers["Content-Security-Policy"]
+
+
+async def test_a_hostile_order_service_cannot_send_a_script_as_a_picture(pages: Pages) -> None:
+    async def script(request: web.Request) -> web.Response:
+        return web.Response(text=SCRIPT, content_type="text/html")
+
+    hostile = web.Application()
+    hostile.router.add_get("/{path:.*}", script)
+    async with TestServer(hostile) as orders:
+        await pages.serve(orders_url=f"http://127.0.0.1:{orders.port}")
+        async with aiohttp.request("GET", pages.server.make_url("/pictures/cup/small")) as answer:
+            assert (answer.content_type, answer.headers["X-Content-Type-Options"]) == ("image/webp", "nosniff")
 
 
 async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> None:
