@@ -141,8 +141,7 @@ _OUTDATED: Final = N_("Something has changed meanwhile. Check the page, then try
 REFUSALS: Final = {
     # of the pages themselves
     "users_away": N_(
-        "Accounts are not available at the moment, so you cannot sign in or change yours. "
-        "If you have signed in a few minutes ago, you can go on with your orders."
+        "Accounts are not available at the moment. While you are still signed in, you can go on with orders."
     ),
     "orders_away": N_(
         "Products, carts and orders are not available at the moment. You can still sign in and manage your account."

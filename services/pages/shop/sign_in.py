@@ -58,7 +58,7 @@ async def sign_out(visit: Visit) -> str:
         if visit.user is not None:
             await visit.users.send("DELETE", "/v1/sessions/current")
     except Refusal as refusal:
-        if refusal.status != 401:
+        if refusal.status != 401 or not visit.has_token:  # a token that has ended could not be renewed
             notice = N_("This browser is signed out. The session stays in your list until you end it there.")
     visit.forget_user()
     visit.say(notice)

@@ -42,10 +42,9 @@ def merged(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) -> pagi
 
 
 async def show_audit(visit: Visit) -> View:
-    first_day, last_day = day_of(visit, "from"), day_of(visit, "to")
+    last_day = day_of(visit, "to")
     filters = {
         **{name: visit.parameter(name) for name in ("about", "user", "action", "starting_after")},
-        "since": visit.reader.midnight(first_day) if first_day else None,
         "until": visit.reader.midnight(last_day, 1) if last_day else None,
     }
     asked = [service for service in visit.services if visit.parameter("of") in ("", service.name)]
