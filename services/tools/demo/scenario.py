@@ -310,9 +310,8 @@ class _Scenario:
         for command in statistics.commands:
             plain(command)
         if self._of_orders.url(EXAMPLES) != self._of_orders.endpoints:
-            say(
-                f"  This access key is only for records that begin with {EXAMPLES_PREFIX.decode()}, not for the shop's."
-            )
+            say()
+            say(f"That access key is only for records that begin with {EXAMPLES_PREFIX.decode()}, not for the shop's.")
         say()
 
 
