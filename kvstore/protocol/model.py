@@ -105,6 +105,11 @@ APPEND_SUFFIX_BYTES = len(append_key(b"", INT64_MAX, TXN_OPERATIONS_MAX))
 _APPEND_SUFFIX = re.compile(rb"([0-9]{19})-([0-9]{4})")
 
 
+def ends_like_append(key: bytes) -> bool:
+    """Return whether an `Append` could create this key."""
+    return _APPEND_SUFFIX.fullmatch(key[-APPEND_SUFFIX_BYTES:]) is not None
+
+
 def append_position(key: bytes) -> tuple[int, int]:
     """Return the revision and the number at the end of a key that an `Append` has created. The prefix may be missing.
 

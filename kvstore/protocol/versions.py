@@ -66,6 +66,6 @@ def too_old(what: str) -> StartupError:
     """Return the error for a file or log entry that only a program before version `OLDEST` can read."""
     return StartupError(
         f"{what} is from before version {OLDEST}, which is the oldest that this program reads: start the store with "
-        f"a program of version {OLDEST}, make a backup, and restore that with this program",
+        "the program that last ran it, make a backup, and restore that with this program",
         code="data_format_older",
     )

@@ -6,6 +6,8 @@ import msgspec
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import InternalError, Refused, StartupError
+from kvstore.state.leases import Leases
+from kvstore.state.mvcc import Overlay
 from kvstore.state.sessions import POSITION_BITS
 from kvstore.work import pace
 
@@ -14,8 +16,9 @@ _DECODED_BYTES_PER_US = 8
 _AT_ONCE_BYTES_MAX = 128 * 1024
 # Entries of lower versions do not say who sent each request.
 NAMES_ACTORS_SINCE = 4
-# The rules before `versions.OLDEST` did not refuse all that is refused with these codes now.
-_NEWER_REFUSALS = ("range_too_large", "overloaded", "lease_full", "access_denied")
+# Entries of lower versions had other limits, and did not refuse all that is refused with these codes now.
+_LIMITS_SINCE = 3
+_OF_LIMITS = ("range_too_large", "overloaded", "lease_full")
 
 
 def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
@@ -37,16 +40,23 @@ def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
     return entry
 
 
-def check_early_entry(index: int, entry: codec.Batch, results: list[bytes]) -> None:
-    """Raise `StartupError(data_format_older)` if an entry below `versions.OLDEST` may once have had other `results`.
+def check_early_entry(index: int, entry: codec.Batch, results: list[bytes], view: Overlay, leases: Leases) -> None:
+    """Raise `StartupError(data_format_older)` if an entry below `versions.OLDEST` may once have had another effect.
+    `view` has its changes, and `leases` are as they were before it.
 
-    A program of version `OLDEST` writes such entries in the first moments of a cluster, until it has raised the
-    version. Their rules are gone, and those of `OLDEST` are used. These differ in limits and in Redis commands.
+    A program of version `OLDEST` writes such entries in the first moments of a new or restored cluster, until it has
+    raised the version. The rules of `OLDEST` are used for them. These differ in Redis commands, and near the limits.
     """
-    for item, result in zip(entry.items, map(codec.decode_result, results), strict=True):
-        is_refused = isinstance(result, model.ErrorResult) and result.code in _NEWER_REFUSALS
-        if is_refused or isinstance(item.request, model.RunCommands):
-            raise versions.too_old(f"entry {index} of the log")
+    may_differ = any(isinstance(item.request, model.RunCommands) for item in entry.items)
+    if entry.version < _LIMITS_SINCE:
+        answers = map(codec.decode_result, results)
+        may_differ |= any(isinstance(one, model.ErrorResult) and one.code in _OF_LIMITS for one in answers)
+        may_differ |= view.budget.spent  # leases that are due went on to end
+        # Each write of a request counted as a further record of its lease.
+        fullest = max((len(lease.keys) for lease in leases.by_id.values()), default=0)
+        may_differ |= bool(view.leases.changed or fullest) and fullest + 2 * len(view.changes) > model.LEASE_KEYS_MAX
+    if may_differ:
+        raise versions.too_old(f"entry {index} of the log")
 
 
 class _RawBatch(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -306,7 +306,7 @@ class Machine:
                 session = admitted
             if not rights.is_admin and (denied := _denied(rights, request)) is not None:
                 answer = denied
-            elif rules >= rights.only_commands_since and could_forge(request):
+            elif entry.version >= rights.only_commands_since and could_forge(request):
                 answer = _ONLY_BY_COMMANDS
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
@@ -324,7 +324,7 @@ class Machine:
             size_bytes += len(answer)
             answered(answer)
         if entry.version < rules and names_actors:
-            check_early_entry(index, entry, results)
+            check_early_entry(index, entry, results, view, self._leases)
         self._commit(index, term, log_time_ms, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)

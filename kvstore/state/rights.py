@@ -15,6 +15,7 @@
 Below a prefix where a key may **append**, it has no right to write, even if a wider prefix gives it one. Two things
 about its puts there depend on the state, and `LeaseChanges.check_append` decides them: the record must be new, and a
 lease must last for the key's retention. A lease never gets shorter, and to revoke it needs the right to write.
+It cannot put a key of the form that an `Append` creates there: that would block later appends, or forge earlier ones.
 
 The record of a large Redis key names the records of its members. A made-up record could name the members of another
 key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`). This also
@@ -55,6 +56,7 @@ from kvstore.protocol.model import (
     RunCommands,
     Txn,
     append_key,
+    ends_like_append,
     prefix_end,
 )
 from kvstore.redis.database import REDIS_ROOT
@@ -162,6 +164,8 @@ class Rights:
         if kind is Put:
             if not request.key.startswith(self.puts):  # type: ignore[attr-defined]
                 raise self._denied("write", request.key, None)  # type: ignore[attr-defined]
+            if self.appends.prefixes:
+                self._check_not_reserved(request.key)  # type: ignore[attr-defined]
             if request.prev:  # type: ignore[attr-defined]
                 self.check_read(request.key, None)  # type: ignore[attr-defined]
         elif kind is Txn:
@@ -204,6 +208,10 @@ class Rights:
     def needs_admin(self) -> Refused:
         """Return the refusal of a request that only an admin key may send."""
         return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED)
+
+    def _check_not_reserved(self, key: bytes) -> None:
+        if key.startswith(self.appends.prefixes) and ends_like_append(key):
+            raise self._denied("put", key, None, ": only an Append creates such a key there")
 
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))

@@ -273,7 +273,7 @@ class Erasure:
             entries = await self._log.entries([record.key[len(index) :] for record in records])
             own = [entry for entry in entries if entry is not None and not _is_work_of_staff(entry, user_id)]
             await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own])
-            start = records[-1].key + b"\0"
+            start = kvstore.key_after(records[-1].key)
         await run.finish()
 
 

@@ -12,7 +12,8 @@ from kvstore.raft.roster import Roster, own_identity
 from kvstore.raft.wire.transport import Identity
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
-from tests.kvstore.state.model import entry
+from tests.kvstore.state.model import Call, code_of, entry
+from tests.kvstore.state.test_access import Setup
 
 PUT = model.Put(b"k", b"")
 
@@ -96,6 +97,25 @@ def test_an_early_entry_is_applied_only_if_its_result_is_surely_the_same(
     with pytest.raises(StartupError, match="entry 2 of the log is from before version 6") as caught:
         machine.apply(2, 1, DATA, entry(1, [differs], versions.UNAGREED))
     assert (caught.value.code, machine.revision) == ("data_format_older", 2)
+
+
+@pytest.mark.parametrize(
+    ("limit", "differs"), [("LEASE_KEYS_MAX", model.Put(b"k", b"", 1)), ("REPLACED_MAX", model.ExpireLeases())]
+)
+def test_an_early_entry_near_a_limit_is_not_applied_in_another_way(
+    monkeypatch: pytest.MonkeyPatch, limit: str, differs: model.Mutation
+) -> None:
+    """The first rules refused each put under a full lease, and ended both leases in one entry."""
+    machine = Machine(MemoryDisk().open, "state")
+    apply(machine, model.GrantLease(1000, 1), model.GrantLease(1000, 2), model.Put(b"k", b"", 1))
+    monkeypatch.setattr(model, limit, 1)
+    with pytest.raises(StartupError, match="from before version 6"):
+        machine.apply(2, 1, DATA, entry(5000, [differs], 2))
+
+
+def test_a_refusal_in_the_first_moments_after_a_restore_does_not_stop_the_replay() -> None:
+    node = Setup()
+    assert code_of(node.do(Call(PUT, actor=node.shop), version=4)) == "access_denied"
 
 
 def test_an_entry_contains_its_version() -> None:

@@ -28,6 +28,7 @@ from kvstore.protocol.model import (
     SetAccess,
     SetAppendAccess,
     Txn,
+    append_key,
 )
 from kvstore.state.access import NODE, Access
 from kvstore.state.machine import Machine
@@ -83,6 +84,14 @@ def test_an_append_is_judged_by_the_key_that_it_creates(node: Setup) -> None:
     assert code_of(node.sent(Append(LOG, b"", LONG), node.shop)) == ""
     node.sent(SetAppendAccess("shop", False, append=(b"order/0",)), node.ops)
     assert code_of(node.sent(Append(b"order/", b"", SHORT), node.shop)) == "access_denied"
+
+
+def test_no_put_blocks_a_later_append_or_forges_an_earlier_one(node: Setup) -> None:
+    for revision in (node.machine.revision + 2, 1):
+        put = Put(append_key(LOG, revision), b"")
+        assert code_of(node.sent(put, node.shop)) == code_of(node.sent(Txn((), (put,)), node.shop)) == "access_denied"
+    assert code_of(node.sent(Put(append_key(b"order/", 1), b""), node.shop)) == "", "beside the log"
+    assert code_of(node.sent(Append(LOG, b""), node.shop)) == ""
 
 
 def test_a_new_entry_is_safe_within_its_own_log_entry(node: Setup) -> None:
