@@ -67,8 +67,7 @@ async def compare_clocks(store: kvstore.Client) -> int:
     for member in (await store.status()).members:
         with contextlib.suppress(kvstore.KvError):  # the node may be down
             clock_ms = (await store.status(member.client_address, timeout=_ANSWER_S)).clock_ms
-            if clock_ms:  # nodes of older versions do not tell their time
-                differences.append(now_ms() - clock_ms)
+            differences.append(now_ms() - clock_ms)
     ahead_ms = statistics.median_low(differences) if differences else 0
     if abs(ahead_ms) > _DIFFER_MS:
         log.error(
