@@ -173,21 +173,24 @@ class FetchedKeys(PublicKeys):
             await asyncio.sleep(self._fetched_at_s + FETCH_PAUSE_S - self._clock_s())
 
     async def _load(self) -> bool:
-        copy, revision = await self._read_copy()
+        copy, revision = await self._read_copy(takes=not self._url)
         if not self._url:
             return True
         self._fetched_at_s = self._clock_s()
         fetched = await self._fetch()
         if fetched is None:
+            await self._read_copy(takes=True)
             return False
         self._take(fetched)
+        self._copy_revision = max(self._copy_revision, revision)
         if fetched != copy:  # if another process has written meanwhile, its keys may be newer
             value = encode(_Copy(fetched.keys, await self._mac_of(fetched)))
             await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, value)])
         return True
 
-    async def _read_copy(self) -> tuple[KeySet | None, int]:
-        """Return the store's copy and its revision. If the copy is new to this process, use its keys."""
+    async def _read_copy(self, *, takes: bool = False) -> tuple[KeySet | None, int]:
+        """Return the store's copy and its revision. If the copy is new to this process, use its keys, but only with
+        `takes`, or if there are no others. So an old copy brings no dropped key back while the user service answers."""
         found = await self.store.range(COPY_KEY)
         record = record_of(found)
         if record is None or found.is_from_backup(record):
@@ -200,7 +203,7 @@ class FetchedKeys(PublicKeys):
         if self._url and not hmac.compare_digest(stored.mac.encode(), (await self._mac_of(copy)).encode()):
             log.error("the store's copy of the public keys is not from this service, and is not used")
             return None, record.mod_revision
-        if record.mod_revision > self._copy_revision:
+        if (takes or not self._keys) and record.mod_revision > self._copy_revision:
             self._copy_revision = record.mod_revision
             self._take(copy)
         return copy, record.mod_revision
