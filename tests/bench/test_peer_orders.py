@@ -45,7 +45,7 @@ def database() -> Iterator[PostgresServer]:
         server = PostgresServer()
         try:
             server.start(Path(name) / "p")
-            server.run_script("schema.sql", fastapi.schema(People(RING, (), "", b"")))
+            server.run_script("schema.sql", fastapi.schema(People(RING, (), "")))
             yield server
         finally:
             server.stop()

@@ -182,7 +182,7 @@ async def test_a_mailed_token_can_be_used_only_once_even_simultaneously(shop: Sh
     token = await mailed_token(shop, ada.email)
     answers = await asyncio.gather(*(complete(shop, token, f"{NEW} {number}") for number in range(2)))
     assert sorted(answer.status for answer in answers) == [204, 422]
-    winner = [answer.status for answer in answers].index(200)
+    winner = [answer.status for answer in answers].index(204)
     assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
 
 
