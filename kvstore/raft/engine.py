@@ -73,8 +73,8 @@ class _RefusingCodec:
         raise PickleRefused("dumps")
 
 
-class _Node(Node):  # type: ignore[misc]
-    """A node whose id costs no call of Python code. The engine asks for it some fifty times for each entry."""
+class _Node(str, Node):  # type: ignore[misc]
+    """A node whose id and hash cost no call of Python code. The engine needs each some fifty times for an entry."""
 
     id = property(attrgetter("_id"))
 
@@ -254,7 +254,7 @@ class Engine:
 
     @property
     def term(self) -> int:
-        return self._core.raftCurrentTerm  # type: ignore[no-any-return]
+        return self._core._SyncObj__raftCurrentTerm  # type: ignore[no-any-return]
 
     @property
     def is_leader(self) -> bool:

@@ -25,6 +25,10 @@ class InOrder:
         self.waiting: dict[tuple[Any, ...], None] = {}
         """Each is a function with its arguments. If the same call is made again, it waits only once."""
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._is_running or self._slices.is_paused)
+
     def run(self, *call: Any) -> None:
         """Call a function with its arguments, now or after those that were given before."""
         if self._is_running:  # a part of the method that runs now

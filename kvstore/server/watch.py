@@ -499,9 +499,15 @@ class WatchHub:
 
     # --- delivering ---------------------------------------------------------------------------------------------------
 
-    @in_order
     def applied(self) -> None:
         """Send the changes that were just applied to the live watches."""
+        if self._count or not self.order.is_idle:
+            self._send_applied()
+        else:
+            self._revision = max(self._revision, self._machine().revision)
+
+    @in_order
+    def _send_applied(self) -> None:
         self._judge()
         machine = self._machine()
         revision = machine.revision

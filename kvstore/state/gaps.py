@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import repeat
 
 # Enough for 25,000 gaps between keys of 50 bytes. Above this size, the gap that was used longest ago is forgotten.
@@ -91,12 +91,12 @@ class Gaps:
             if not at & 1 and ((at and bounds[at - 1] == key) or (at < len(bounds) and bounds[at] == key + b"\0")):
                 self.add(key, key + b"\0")
 
-    def put(self, keys: Sequence[bytes]) -> list[bytes]:
+    def put(self, keys: Collection[bytes]) -> list[bytes]:
         """Split the gaps that keys were put into. Returns these keys."""
         bounds = self._bounds
         inside: list[bytes] = []
         # Seldom is a key in a gap. This finds that out without a line of Python for each key.
-        for at in set(map(bisect_right, repeat(bounds), keys)):
+        for at in set(map(bisect_right, repeat(bounds), keys)) if bounds else ():
             if at & 1:
                 break
         else:

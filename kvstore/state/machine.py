@@ -367,7 +367,6 @@ class Machine:
             batch.put(M_FORMAT, b"%d" % view.version)
         if members is not None:
             batch.put(M_MEMBERS, members)
-        pace(4 * len(view.changes))  # the rest is one step, so let it begin a slice if it is long
         self._storage.write(batch)
         records.committed(view, epochs, records_bytes)
         self._leases.committed(view.leases)

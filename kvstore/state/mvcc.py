@@ -191,7 +191,7 @@ class Records:
         Changes no answer. Raises `StorageFailed`.
         """
         hot, cold = self._hot, self._cold
-        wanted = {key for key in keys if key not in hot and key not in cold}
+        wanted = set(keys).difference(hot).difference(cold)
         self.absent.clear()
         if len(wanted) < 2:
             return
@@ -419,12 +419,9 @@ class Records:
         changes: Iterable[tuple[bytes, Change]] = overlay.changes.items()
         if len(overlay.changes) > _UNSORTED_MAX:
             changes = ((key, overlay.changes[key]) for key in paced(paced_sorted(overlay.changes), 4))
-        paced_bytes = records_bytes + _PACED_BYTES
+        paced_bytes = _PACED_BYTES
         for key, change in changes:
             record, before, first = change.record, change.before, change.first_revision
-            if records_bytes + 2 * size_bytes > paced_bytes:  # this sum grows by all that goes into the batch
-                paced_bytes = records_bytes + 2 * size_bytes + _PACED_BYTES
-                pace(_PACED_BYTES // BYTES_PER_US)
             if record is not None:
                 put(CURRENT + key, record)
                 records_bytes += len(key) + len(record)
@@ -435,6 +432,9 @@ class Records:
                 entry = replaced + escape(key) + TERMINATOR + before[MOD_REVISION]
                 put(entry, pack_ended(FORMAT, WHOLE_RECORD, first) + before)
                 size_bytes += len(entry) + len(before)
+                if size_bytes > paced_bytes:  # only replaced records are copied here
+                    paced_bytes = size_bytes + _PACED_BYTES
+                    pace(2 * _PACED_BYTES // BYTES_PER_US)
             if first != change.revision:
                 entry = replaced + escape(key) + TERMINATOR + pack_u64(first)
                 put(entry, pack_ended(FORMAT, WITHIN_BATCH, change.revision))

@@ -100,9 +100,9 @@ class Session:
     def memory_bytes(self) -> int:
         return self.size_bytes + _ANSWER_OVERHEAD_BYTES * len(self.answers)
 
-    def acknowledge(self, acked_below: int) -> None:
-        """Forget every answer below `acked_below`. The cost is that of the forgotten answers."""
-        answers = self.answers
+    def acknowledge(self, acked_below: int) -> int:
+        """Forget every answer below `acked_below`, and return the bytes of memory that they took. O(these answers)."""
+        answers, freed_bytes = self.answers, 0
         below: Iterable[int] = range(self.acked_below, acked_below)
         if acked_below - self.acked_below > len(answers):
             below = [seq for seq in answers if seq < acked_below]
@@ -110,7 +110,9 @@ class Session:
             answer = answers.pop(seq, None)
             if answer is not None:
                 self.size_bytes -= len(answer)
+                freed_bytes += len(answer) + _ANSWER_OVERHEAD_BYTES
         self.acked_below = acked_below
+        return freed_bytes
 
 
 class Sessions:
@@ -351,9 +353,7 @@ class Sessions:
         self._counts.add(session.owner)
 
     def _acknowledge(self, session: Session, acked_below: int) -> None:
-        before = session.memory_bytes
-        session.acknowledge(acked_below)
-        self._answer_bytes.add(session.owner, session.memory_bytes - before)
+        self._answer_bytes.add(session.owner, -session.acknowledge(acked_below))
 
     def _touch(self, session: Session, now_ms: int) -> None:
         session.last_ms = now_ms

@@ -41,6 +41,7 @@ from kvstore.errors import StartupError
 from kvstore.state.gaps import Gaps
 from kvstore.system.compactor import Compactor
 from kvstore.system.shortage import errno_in
+from kvstore.work import pace
 
 
 class StorageFailed(OSError):
@@ -72,7 +73,7 @@ class Storage(Protocol):
     def batch(self) -> Batch: ...
 
     def write(self, batch: Any) -> None:
-        """Apply a batch that this storage has made. Raises `StorageFailed`."""
+        """Apply a batch that this storage has made. May pause before it changes anything. Raises `StorageFailed`."""
 
     def reclaim(self, needed_bytes: int, /) -> None:
         """Give disk space back soon, if the storage takes much more than its content of about `needed_bytes`."""
@@ -137,6 +138,8 @@ _TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
 _DISK_PER_NEEDED_BYTE_MAX = 4 / 3
 # Smaller waste is not worth a compaction. An empty memtable already counts with some MiB.
 _WASTE_BYTES_MIN = 16 * 1024 * 1024
+# Copying a batch of this size takes about 1 ms.
+_PACKED_AT_ONCE, _PACKED_BYTES_AT_ONCE = 2048, 1024 * 1024
 _AFTER_ALL_KEYS = b"\xff" * 8
 
 Pair = tuple[bytes, bytes]
@@ -210,27 +213,39 @@ def _seek_below(cursor: Any, key: bytes) -> None:
 
 
 class _RocksBatch:
-    """A write batch that remembers its keys."""
+    """A write batch that remembers its keys. Puts wait in a dict until `packed`, so they call no Python code."""
 
-    __slots__ = ("deleted", "native", "ranges", "written")
+    __slots__ = ("_native", "deleted", "put", "ranges", "written")
 
     def __init__(self) -> None:
-        self.native = WriteBatch(raw_mode=True)
-        self.written: list[bytes] = []
+        self._native = WriteBatch(raw_mode=True)
+        self.written: dict[bytes, bytes] = {}
+        self.put = self.written.__setitem__
         self.deleted: list[bytes] = []
         self.ranges: list[Pair] = []
 
-    def put(self, key: bytes, value: bytes, /) -> None:
-        self.native.put(key, value)
-        self.written.append(key)
-
     def delete(self, key: bytes, /) -> None:
-        self.native.delete(key)
+        self.written.pop(key, None)
+        self._native.delete(key)
         self.deleted.append(key)
 
     def delete_range(self, begin: bytes, end: bytes, /) -> None:
-        self.native.delete_range(begin, end)
+        for key in [key for key in self.written if begin <= key < end]:
+            del self.written[key]
+        self._native.delete_range(begin, end)
         self.ranges.append((begin, end))
+
+    def packed(self) -> WriteBatch:
+        """Return the batch for RocksDB. May pause if it is large."""
+        put, written = self._native.put, self.written
+        if len(written) <= _PACKED_AT_ONCE and sum(map(len, written.values())) <= _PACKED_BYTES_AT_ONCE:
+            list(map(put, written, written.values()))
+        else:
+            for key, value in written.items():
+                put(key, value)
+                pace(1 + len(value) // 1024)
+            pace(4 * len(written))  # the write is one step, so let it begin a slice if it is long
+        return self._native
 
 
 class _Moment:
@@ -489,13 +504,13 @@ class RocksStorage:
         return _RocksBatch()
 
     def write(self, batch: _RocksBatch) -> None:
-        gaps = self._gaps
+        gaps, packed = self._gaps, batch.packed()
         try:
             if self._moment.scans:
                 self._moment.cursor = self._cursor(None)
                 self._moment = _Moment()
-            self._writer(batch.native, self._write_options)
-            # The puts come last. If the batch has put and deleted a key, that key is then not in a gap.
+            self._writer(packed, self._write_options)
+            # The puts come last. If the batch has deleted and then put a key, that key is not in a gap.
             for begin, end in batch.ranges:
                 gaps.add(begin, end)
             if batch.deleted:

@@ -212,10 +212,11 @@ class _Run:
         self._lease_moves = LeaseMoves(view.leases, view.get) if view.leases.count else None
 
     def transaction(self, txn: Txn) -> TxnResult:
-        self._view.budget.work.spend(_OPERATION_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
+        view = self._view
+        view.budget.work.spend(_OPERATION_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
         succeeded = True
         for compare in txn.compare:
-            if not holds(self._view, compare):
+            if not holds(view, compare):
                 succeeded = False
                 break
         results: list[OperationResult] = []
@@ -408,6 +409,13 @@ def _written_by(operation: Operation, count: Callable[[int], None], depth: int) 
 def holds(view: Overlay, compare: Compare) -> bool:
     """Return True if the condition holds. Raises `Refused(invalid_request)` if its operand is of the wrong type."""
     target, operand = compare.target, compare.operand
+    if target in _IN_HEADER and compare.relation is _EQUAL and compare.end is None and type(operand) is int:
+        # Almost all compares ask whether a key is absent or unchanged. They need no further call.
+        packed = view.get(compare.key)
+        if packed is None:
+            return operand == 0
+        if len(packed) < LARGE_BYTES:
+            return operand == unpack_header(packed)[_IN_HEADER[target]]
     if isinstance(operand, bytes) is not (target is _VALUE):
         raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request")
     if compare.end is None:

@@ -8,12 +8,13 @@ Bytes that are not a valid message raise `MalformedMessage`, and nothing else.
 
 from __future__ import annotations
 
-from typing import Any, Union
+from typing import Annotated, Any, Union
 
 import msgspec
 from msgspec import Struct
 
 NUMBER_MAX = 1 << 63
+Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX - 1)]
 # The id of a session or a lease has 47 bits for an index. Only a snapshot lets the index jump. It must leave
 # enough indexes for 55 years, at 10,000 entries a second.
 SNAPSHOT_INDEX_MAX = (1 << 47) - (1 << 44)
@@ -36,10 +37,10 @@ class MalformedMessage(Exception):
 class AppendEntries(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=1):
     """The leader's entries after the entry `(prev_index, prev_term)`. A heartbeat has none."""
 
-    term: int
-    commit_index: int
-    prev_index: int
-    prev_term: int
+    term: Number
+    commit_index: Number
+    prev_index: Number
+    prev_term: Number
     entries: tuple[tuple[int, bytes], ...]
 
 
@@ -47,40 +48,40 @@ class AppendReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     """If `success`, the follower has all entries before `next_index` on disk. Otherwise the leader must send
     from there."""
 
-    term: int
-    next_index: int
+    term: Number
+    next_index: Number
     success: bool
 
 
 class RequestVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
     """A candidate asks for a vote. `transfer`: the leader asked for this election, so nodes need not be loyal to it."""
 
-    term: int
-    last_log_index: int
-    last_log_term: int
+    term: Number
+    last_log_index: Number
+    last_log_term: Number
     transfer: bool = False
 
 
 class VoteReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=4):
     """A vote granted in `term`. A refusal has no reply, or a `TermNotice`."""
 
-    term: int
+    term: Number
 
 
 class PreVote(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
     """Would you vote for me in `next_term`? The question changes nothing on either side (Ongaro's thesis, 9.6)."""
 
-    term: int
-    next_term: int
-    last_log_index: int
-    last_log_term: int
+    term: Number
+    next_term: Number
+    last_log_index: Number
+    last_log_term: Number
 
 
 class PreVoteReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
     """`removed`: the node that asked is not a member any more, and should stop asking."""
 
-    term: int
-    next_term: int
+    term: Number
+    next_term: Number
     granted: bool
     removed: bool = False
 
@@ -88,40 +89,40 @@ class PreVoteReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 class TermNotice(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=7):
     """Your term is old: this is a newer one."""
 
-    term: int
+    term: Number
 
 
 class TimeoutNow(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=8):
     """You have all entries, so start an election at once. The last step of a hand-over (thesis, 3.10)."""
 
-    term: int
+    term: Number
 
 
 class ReadProbe(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=9):
     """Am I still your leader? Round 0 is only a sign of life, for a peer that is receiving a snapshot."""
 
-    term: int
-    round: int
+    term: Number
+    round: Number
 
 
 class ReadAck(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=10):
-    term: int
-    round: int
+    term: Number
+    round: Number
 
 
 class ReadRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=11):
     """A follower asks its leader for a read index."""
 
-    term: int
-    id: int
+    term: Number
+    id: Number
 
 
 class ReadReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=12):
     """Serve read `id` once you have applied `index`. 0 means: I do not lead, ask again."""
 
-    term: int
-    id: int
-    index: int
+    term: Number
+    id: Number
+    index: Number
 
 
 Message = Union[
@@ -153,7 +154,4 @@ def decode(body: bytes) -> Message:
         message: Message = _decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise MalformedMessage(str(error)) from None
-    for value in msgspec.structs.astuple(message):
-        if type(value) is int and not 0 <= value < NUMBER_MAX:
-            raise MalformedMessage("a number out of range")
     return message
