@@ -25,9 +25,11 @@ _OF_FORM = frozenset(
 )
 
 
-# Rules that no schema can express: parameters that exclude each other, a product that is in two lines, and which phone
-# numbers exist in a country.
-_NOT_OF_SCHEMAS = frozenset({"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code"})
+# Rules that no schema can express: parameters that exclude each other, a product that is in two lines, which phone
+# numbers exist in a country, which addresses are internal, and which types of events a service has.
+_NOT_OF_SCHEMAS = frozenset(
+    {"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code", "url_refused", "unknown_type"}
+)
 _IF_MATCH = re.compile(IF_MATCH_PATTERN)
 
 

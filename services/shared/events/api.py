@@ -140,7 +140,7 @@ class EventEndpoints:
     def _wanted(self, query: StreamQuery) -> list[str]:
         types = query.type.split(",") if query.type else []
         if why := self._subscriptions.why_unknown(types):
-            raise parameter_problem("type", "invalid_value", why)
+            raise parameter_problem("type", "unknown_type", why)
         return types
 
     async def _reader(self, call: Call) -> _Reader:

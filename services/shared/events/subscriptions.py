@@ -315,9 +315,9 @@ class Subscriptions:
 
     def _check(self, given: SubscriptionInput | SubscriptionChange) -> None:
         if given.url is not UNSET and (why := why_refused(given.url, self._delivery.allowed)):
-            raise field_problem("/url", "invalid_value", why)
+            raise field_problem("/url", "url_refused", why)
         if why := self.why_unknown(given.types or ()):
-            raise field_problem("/types", "invalid_value", why)
+            raise field_problem("/types", "unknown_type", why)
 
 
 def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, bytes]:
