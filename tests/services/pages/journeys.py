@@ -213,7 +213,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
         "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
-        "staff-audit": "/staff/audit", "cluster": "/cluster",
+        "cluster": "/cluster",
+        "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip
     groups = ((None, of_guest), (customer, of_customer), (staff, of_staff))
     return {name: (person, path) for person, group in groups for name, path in group.items()}
