@@ -194,6 +194,8 @@ async def test_create_staff(tmp_path: Path) -> None:
         assert (code, "admin account" in output) == (0, True), output
         code, output = await command(*create, "--replace", STAFF_PASSWORD="another good password")
         assert (code, "[last_admin]" in output) == (1, True)
+        reset = ("users", "reset-second-factor", "--endpoints", cluster.endpoints, "--email", "nobody@example.com")
+        assert "No account has this email" in (await command(*reset))[1]
         assert (await command("rotate-keys", "--endpoints", cluster.endpoints))[0] == 0
         async with cluster.client() as store:
             assert len((await SigningKeys(store).published()).keys) == 3
@@ -201,7 +203,9 @@ async def test_create_staff(tmp_path: Path) -> None:
         assert json.loads(entries[0].value)["action"] == "signing_keys_rotated"
         code, output = await command("users", "rotate-master-key", "--endpoints", cluster.endpoints)
         assert (code, "Keep the old key" in output) == (0, True), output
-        code, output = await command("orders", "--endpoints", cluster.endpoints, ORDERS_MASTER_KEY="another" * 5)
+        code, output = await command(
+            "orders", "--port=0", "--endpoints", cluster.endpoints, ORDERS_MASTER_KEY="another" * 5
+        )
         assert (code, "[wrong_master_key]" in output) == (1, True), output
         for option, value in (("--mailer", "no.such:thing"), ("--trusted-proxy", "nowhere")):
             code, output = await command("users", "--endpoints", cluster.endpoints, option, value)
