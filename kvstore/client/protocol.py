@@ -158,7 +158,8 @@ class ClientProtocol(asyncio.Protocol):
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        if not self._writable or not self._out or self._transport is None:
+        # A closed transport of uvloop raises on a write, also before it has called `connection_lost`.
+        if not self._writable or not self._out or self._transport is None or self._transport.is_closing():
             return
         data = self._out[0] if len(self._out) == 1 else b"".join(self._out)
         self._out.clear()

@@ -24,6 +24,7 @@ class Wire(asyncio.Transport):
         self.is_aborted = False
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
+        assert not self.is_aborted, "uvloop raises an error here"
         taken = min(len(data), self.room_bytes)
         self.room_bytes -= taken
         self.waiting_bytes += len(data) - taken
@@ -33,6 +34,9 @@ class Wire(asyncio.Transport):
 
     def abort(self) -> None:
         self.is_aborted = True
+
+    def is_closing(self) -> bool:
+        return self.is_aborted
 
 
 class Asker:
@@ -63,6 +67,14 @@ def test_a_silent_stream_is_given_up_in_time() -> None:
     asker.ask()
     asker.time.advance(SILENCE_S + 0.01)
     assert asker.wire.is_aborted
+
+
+def test_nothing_is_written_to_a_stream_that_has_just_ended() -> None:
+    asker = Asker(Wire())
+    asker.ask()
+    asker.wire.abort()
+    asker.time.advance(0.01)
+    assert asker.wire.room_bytes == Wire().room_bytes
 
 
 def test_neither_new_requests_nor_its_own_probe_keep_a_dead_stream_alive() -> None:
