@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from services.shared.problems import FieldError, Problem
 from services.shared.strict_json import decode_strictly
-from services.shared.web.in_flight import read_body
+from services.shared.web.in_flight import has_whole_body, read_body
 
 BODY_BYTES_MAX = 64 * 1024  # an order with 100 lines has 10 KiB, and all other bodies are smaller
 _MESSAGE_CHARS_MAX = 300  # a message may quote a field name from the body, and that may be very long
@@ -63,7 +63,7 @@ class BodyReader(Generic[B]):
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
         refuse_compressed(request)
         content = request.content
-        if content.is_eof() and content.total_bytes <= BODY_BYTES_MAX:  # it has arrived together with the headers
+        if has_whole_body(request) and content.total_bytes <= BODY_BYTES_MAX:  # it came together with the headers
             return self.decode(content.read_nowait())
         return self.decode(await read_body(request))
 

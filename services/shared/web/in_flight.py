@@ -57,9 +57,14 @@ def began_to_stream(request: web.Request) -> None:
     state.streams += 1
 
 
+def has_whole_body(request: web.Request) -> bool:
+    """Return whether the body can be read without waiting. If the client has left since, a read raises an error."""
+    return request.content.is_eof() and request.content.exception() is None
+
+
 async def read_body(request: web.Request) -> bytes:
     """Return the whole body. Raises `Problem`. If the body is too large, aiohttp raises its own 413."""
-    if request.content.is_eof():
+    if has_whole_body(request):
         return await request.read()
     state = request.app[STATE]
     state.in_flight -= 1

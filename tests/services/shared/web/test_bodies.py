@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
+from aiohttp import StreamReader, web
+from aiohttp.test_utils import make_mocked_request
 from msgspec import Struct
 
 from services.orders.catalogue.api import ProductInput
@@ -17,6 +21,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import Timestamp
 from services.shared.store.records import body_of, encode
 from services.shared.web.bodies import BODY_BYTES_MAX, BodyReader, RequestBody
+from services.shared.web.in_flight import STATE, State
 from tests.services.helpers.services_page import documents
 
 READER = BodyReader(OrderInput)
@@ -180,3 +185,16 @@ def test_a_name_that_comes_twice_and_endless_nesting_are_refused(raw: bytes) -> 
         reader.decode(raw)
     assert caught.value.code == "malformed_json"
     assert reader.decode(b'{"price":1,"parts":[{"price":2},{"price":2}]}').price == 1
+
+
+async def test_a_client_that_leaves_before_its_whole_body_is_read_is_not_an_internal_error() -> None:
+    content = StreamReader(Mock(), BODY_BYTES_MAX, loop=asyncio.get_running_loop())
+    content.feed_data(b"{}")
+    content.feed_eof()
+    content.set_exception(ConnectionResetError("Connection lost"))  # aiohttp does this
+    app = web.Application()
+    app[STATE] = State()
+    request = make_mocked_request("POST", "/", {"Content-Type": "application/json"}, app=app, payload=content)
+    with pytest.raises(Problem) as raised:
+        await BodyReader(RequestBody).read(request)
+    assert raised.value.code == "malformed_request"
