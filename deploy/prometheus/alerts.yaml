@@ -108,7 +108,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "The order service does not take the events of the user service"
+          summary: "Orders does not take the events of users: check --orders-url and USERS_EVENTS_SECRET"
       - alert: ShopSubscriberLags
         expr: max by (service, subscriber) (webhook_lag_seconds{subscriber!="orders"}) > 3600
         labels: {severity: ticket}
@@ -124,16 +124,3 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A job {{ $labels.kind }} needs a person: {{ $labels.code }}"
-      # An access token is valid for ten minutes. This comes before half of that has passed.
-      - alert: ShopOrdersNotTold
-        expr: max(webhook_lag_seconds{subscriber="orders"}) > 120
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "Orders does not learn of ended sessions and erasures: check --orders-url and USERS_EVENTS_SECRET"
-      # Deliveries are given up after three days, so a working day is early enough.
-      - alert: ShopWebhooksLate
-        expr: max by (service, subscriber) (webhook_lag_seconds{subscriber!="orders"}) > 3600
-        labels: {severity: ticket}
-        annotations:
-          summary: "Subscription {{ $labels.subscriber }} of {{ $labels.service }} is more than an hour behind"

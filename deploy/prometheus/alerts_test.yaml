@@ -244,7 +244,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "The order service does not take the events of the user service"
+              summary: "Orders does not take the events of users: check --orders-url and USERS_EVENTS_SECRET"
   - name: ShopSubscriberLags
     interval: 15s
     input_series:
@@ -284,31 +284,3 @@ tests:
           - exp_labels: {severity: ticket, kind: pay, code: provider_unknown}
             exp_annotations:
               summary: "A job pay needs a person: provider_unknown"
-  - name: ShopOrdersNotTold
-    interval: 15s
-    input_series:
-      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="users", subscriber="orders"}'
-        values: 0x8 0+15x40
-      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="users", subscriber="7"}'
-        values: 1000x48
-    alert_rule_test:
-      - {alertname: ShopOrdersNotTold, eval_time: 4m}
-      - alertname: ShopOrdersNotTold
-        eval_time: 6m
-        exp_alerts:
-          - exp_labels: {severity: page}
-            exp_annotations:
-              summary: "Orders does not learn of ended sessions and erasures: check --orders-url and USERS_EVENTS_SECRET"
-  - name: ShopWebhooksLate
-    interval: 15s
-    input_series:
-      - series: 'webhook_lag_seconds{instance="10.0.0.1:7442", job="shop", service="orders", subscriber="7"}'
-        values: 3500+15x20
-    alert_rule_test:
-      - {alertname: ShopWebhooksLate, eval_time: 1m}
-      - alertname: ShopWebhooksLate
-        eval_time: 3m
-        exp_alerts:
-          - exp_labels: {severity: ticket, service: orders, subscriber: "7"}
-            exp_annotations:
-              summary: "Subscription 7 of orders is more than an hour behind"
