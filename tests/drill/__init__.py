@@ -1,10 +1,12 @@
 """A team runs the shop for a few minutes as docs/deploy.md says, while customers buy: `make deploy-drill`.
 
-Three machines with addresses of their own have the store, and two of them the shop. Every port uses TLS, every client
-has an access key, and nothing is started with `--insecure`. Customers and the payment provider know one address only.
-While orders arrive, all certificates are renewed, an access key gets a new secret, the leader is killed, and a machine
-is lost and replaced. Then the drill checks:
+Machines with addresses of their own have a cluster for each service, and two of them the shop. Every port uses TLS,
+every client has an access key, and nothing is started with `--insecure`. Customers and the payment provider know one
+address only. While orders arrive, all certificates are renewed, an access key gets a new secret, each service is
+upgraded alone, users and its cluster are stopped, the leader is killed, and a machine is lost and replaced. The drill
+checks:
 
+- Placing an order makes no request to the user service or its cluster.
 - Every order that a customer was told of is there once, and the auditor finds nothing.
 - No customer had to wait for longer than a failover takes.
 - No name, email, postal address, phone number, password or secret is readable on the wires, on the disks of the nodes,
@@ -15,6 +17,7 @@ is lost and replaced. Then the drill checks:
 |---|---|
 | `machines.py` | machines: network namespaces that a bridge connects |
 | `shop.py` | the programs on them, and the everyday work of the team |
+| `versions.py` | a newer version of the shop, for the upgrades |
 | `proxy.py` | the one address of the shop |
 | `buyers.py` | customers who buy all the time, and how long they had to wait |
 | `wires.py` | a copy of all that travels between the machines |

@@ -11,13 +11,14 @@ import secrets
 import ssl
 import uuid
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
 from random import Random
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
 import aiohttp
+import pyotp
 
 from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.client import Refused, ServiceClient
@@ -28,6 +29,7 @@ from tests.drill.traces import Traces
 from tests.patience import PATIENCE_S
 
 SKU: Final = "drill-cup"
+_CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}
 # The load is small. It only has to show whether the shop takes orders.
 BUYERS: Final = 6
 _PAUSE_S: Final = 0.4
@@ -145,14 +147,48 @@ class Buyers:
 
     async def begin(self, staff_email: str, staff_password: str) -> None:
         """Let staff open the shop, and the buyers come."""
-        staff = Account(200, staff_email, staff_password, self._users, self._orders, Random(200))
-        await staff.sign_in()
-        await staff.ask("PUT", "/v1/products/{}", SKU, body={"name": "A cup", "price": 1250, "currency": "EUR"})
+        token = await self._enrol({"email": staff_email, "password": staff_password})
+        await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
         delivery = {"delta": 1_000_000, "reason": "enough for all"}
-        await staff.do("/v1/products/{}/stock", SKU, key=uuid.uuid4().hex, body=delivery)
+        await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
         await asyncio.gather(*(buyer.arrive() for buyer in self.all))
         self._shopping = [asyncio.create_task(self._shop(buyer)) for buyer in self.all]
         await self.more(BUYERS)
+
+    async def _enrol(self, credentials: dict[str, str]) -> str:
+        """Give staff a second factor, and return an access token. Raises AssertionError if the password is enough."""
+        send, path = self._users.send, "/v1/users/me/second-factor"
+        session = (await send("POST", "/v1/sessions", body=credentials)).body
+        with suppress(Refused):
+            token = session["access_token"]
+            await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP, allowed=("forbidden",))
+            raise AssertionError("staff need no second factor")
+        token = session["account_token"]
+        factor = (await send("POST", path, token=token, body={"password": credentials["password"]})).body
+        self._traces.add("second factor", factor["secret"], *factor["recovery_codes"])
+        await send("POST", f"{path}/confirmation", token=token, body={"code": pyotp.TOTP(factor["secret"]).now()})
+        session = (await send("POST", "/v1/sessions", body=credentials | {"code": factor["recovery_codes"][0]})).body
+        return str(session["access_token"])
+
+    async def sign_in_again(self) -> None:
+        """Give all buyers new tokens. They do not renew them in the next minute."""
+        for buyer in self.all:
+            await buyer.account.sign_in()
+
+    async def sign_in_and_out(self) -> None:
+        """Begin a session and end it. Wait until the order service refuses its token. Raises AssertionError."""
+        session = (await self._users.send("POST", "/v1/sessions", body=self.all[0].credentials)).body
+
+        async def is_refused() -> bool:
+            try:
+                await self._orders.send("GET", "/v1/carts", token=session["access_token"], allowed=("invalid_token",))
+            except Refused:
+                return True
+            return False
+
+        assert not await is_refused(), "the order service refuses a new token"
+        await self._users.send("DELETE", "/v1/sessions/current", token=session["account_token"])
+        await until(is_refused, PATIENCE_S, "the order service learns of an ended session", poll_s=0.1)
 
     async def _shop(self, buyer: Customer) -> None:
         while True:

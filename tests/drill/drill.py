@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from time import monotonic
@@ -10,6 +11,9 @@ from typing import Final
 import msgspec
 
 from kvstore.protocol.backup import read_backup
+from services.shared.store.owners import Service
+from services.shared.web.public_keys import FETCH_EVERY_S, JWKS_PATH
+from services.shared.web.tracing import PROBES
 from services.tools.seed.people import user
 from tests.campaign import Campaign
 from tests.chaos_shop.campaign import under_way
@@ -17,6 +21,7 @@ from tests.cluster.harness import until
 from tests.drill.buyers import BUYERS, SKU, Buyers, Customer, waited
 from tests.drill.shop import STAFF, Shop
 from tests.drill.traces import Traces
+from tests.drill.versions import install_newer
 from tests.drill.wires import Wires, frames_of, is_tls, streams_of
 from tests.patience import PATIENCE_S
 
@@ -27,6 +32,8 @@ FAILOVER_S: Final = 10.0
 ON_THE_WIRE: Final = "everybody may read this"
 # Customers who exist before the drill.
 _SEEDED: Final = 20
+# The orders that are placed while the requests to the user service are counted.
+_COUNTED: Final = 30
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -56,21 +63,22 @@ class Drill(Campaign[Options]):
             leaver = buyers.customer(BUYERS)
             await leaver.arrive()
             await leaver.pay((await leaver.order())["id"])
-            backup = await shop.back_up()
+            backups = {service: await shop.back_up(service) for service in Service}
             await leaver.erase()
             await self._events(shop, buyers)
             await self._check_orders(shop, buyers)
-            await self._check_erasure(shop, buyers, backup, leaver)
+            await self._check_erasure(shop, buyers, backups[Service.USERS], leaver)
             (self.path / "metrics").write_bytes(await shop.metrics())
             (self.path / "commands").write_bytes(shop.command_lines())
             shop.say(ON_THE_WIRE)
         if wires is not None:
             self._check_wires(wires)
-        self._check_files(backup)
+        self._check_files(backups)
 
     async def _seed(self, shop: Shop) -> None:
         """Load test data, and remember the people in it."""
-        await shop.command("seed", f"--users={_SEEDED}", "--products=20", "--json", key="seed", main="services")
+        seed, users = ("seed", f"--users={_SEEDED}", "--products=20", "--json"), shop.url_of("users", at=Service.USERS)
+        await shop.command(*seed, key="orders", main="services", KVSTORE_USERS_URL=users)
         for number in range(1, _SEEDED + 1):
             person = user(1, number, shop.secrets["SEED_PASSWORD"])
             self._traces.add("email", person.account.email)
@@ -82,9 +90,18 @@ class Drill(Campaign[Options]):
 
     async def _events(self, shop: Shop, buyers: Buyers) -> None:
         """Cause one event after the other, and check how long buyers had to wait. A new event needs only a row."""
+        newer = await asyncio.to_thread(install_newer, self.path / "newer")
+
+        async def both_work() -> None:
+            await buyers.more(BUYERS)
+            await buyers.sign_in_and_out()
+
         events: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
             ("all certificates are renewed", lambda: self._renew(shop)),
             ("an access key gets a new secret", shop.rotate_key),
+            ("users is upgraded, while orders runs on", lambda: shop.upgrade(Service.USERS, newer, both_work)),
+            ("orders is upgraded, while users runs on", lambda: shop.upgrade(Service.ORDERS, newer, both_work)),
+            ("users and its cluster are stopped, and started again", lambda: self._sell_alone(shop, buyers)),
             ("the leader is killed, and started again", shop.kill_leader),
             ("the machine of the leader loses its power, and is replaced", shop.replace_machine),
         )
@@ -106,6 +123,29 @@ class Drill(Campaign[Options]):
         await shop.certify()
         await shop.shows_new_certificates()
 
+    async def _sell_alone(self, shop: Shop, buyers: Buyers) -> None:
+        """Check that placing an order makes no request to the user service or its cluster, and needs neither."""
+        await buyers.sign_in_again()
+        began_s, before = monotonic(), await shop.requests_to_users()
+        await buyers.more(_COUNTED)
+        requests = await shop.requests_to_users() - before
+        for path in PROBES:  # of the proxy, and of the drill itself
+            del requests[path]
+        fetches_max = len(shop.shops) * (1 + int((monotonic() - began_s) / FETCH_EVERY_S))
+        if requests.pop(JWKS_PATH, 0) > fetches_max or requests:
+            self.found("placing orders makes requests to the user service", str(dict(requests) or JWKS_PATH))
+        await shop.stop_users()  # it polls its cluster
+        before = await shop.requests_to_u1()
+        await buyers.more(_COUNTED)
+        to_cluster = await shop.requests_to_u1() - before
+        if to_cluster:
+            self.found("placing orders makes requests to the cluster of users", str(dict(to_cluster)))
+        self.say(f"{2 * _COUNTED} orders: {requests.total()} requests to users, {to_cluster.total()} to its cluster")
+        await shop.programs["node on u1"].stop()
+        await buyers.more(_COUNTED)
+        await shop.start_users()
+        await buyers.sign_in_and_out()
+
     # --- checks -------------------------------------------------------------------------------------------------------
 
     async def _check_orders(self, shop: Shop, buyers: Buyers) -> None:
@@ -116,7 +156,7 @@ class Drill(Campaign[Options]):
         self.say(f"{orders} orders read again: {buyers.tally.error_count} are lost, twice there or different")
 
         async def is_quiet() -> bool:
-            return not await under_way(shop.store)
+            return not await under_way(shop.stores)
 
         await until(is_quiet, PATIENCE_S, "all payments are done")
         report = await shop.audit()
@@ -142,14 +182,15 @@ class Drill(Campaign[Options]):
                 self.found("a connection without TLS", name)
         self._search("on the wires", [streams], ON_THE_WIRE)
 
-    def _check_files(self, backup: Path) -> None:
+    def _check_files(self, backups: dict[Service, Path]) -> None:
         """Check that nothing personal and no secret can be read on the disks."""
-        unpacked = self.path / "unpacked"
-        with backup.open("rb") as packed:
-            unpacked.write_bytes(b"".join(map(msgspec.msgpack.encode, read_backup(packed))))
+        unpacked = {service: backup.with_name("unpacked") for service, backup in backups.items()}
+        for service, backup in backups.items():
+            with backup.open("rb") as packed:
+                unpacked[service].write_bytes(b"".join(map(msgspec.msgpack.encode, read_backup(packed))))
         for place, paths, known in (
             ("on the disks of the nodes", list(self.path.glob("*/data")), SKU),
-            ("in a backup", [backup, unpacked], SKU),
+            *((f"in a backup of {one}", [backups[one], unpacked[one]], f"{one}/keys") for one in Service),
             ("in logs", list(self.path.glob("*/*.log")), SKU),
             ("in metrics and command lines", [self.path / "metrics", self.path / "commands"], "/v1/orders"),
         ):

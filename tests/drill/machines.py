@@ -118,4 +118,4 @@ class Program(Process):
 
     def __init__(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> None:
         super().__init__(machine.path / f"{name}.log", *arguments, module=module, inside=machine.inside)
-        self.environment = environment
+        self.environment = {"KVSTORE_CLUSTER_FILE": str(machine.path / f"{name}-cluster-id"), **environment}

@@ -28,6 +28,7 @@ class Process:
         self._command = [*inside, sys.executable, "-m", module, *arguments]
         self.environment: Mapping[str, str] = {}
         self.descriptors_max = 0
+        self.directory = ROOT  # has the version of the program that the next start runs
         self.process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -40,7 +41,7 @@ class Process:
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 limited(self._command, self.descriptors_max),
-                cwd=ROOT,
+                cwd=self.directory,
                 env={
                     **os.environ,
                     "KVSTORE_CLUSTER_FILE": str(self.log_path.with_name("cluster-id")),

@@ -1,0 +1,54 @@
+"""The order service needs neither the user service nor its store to sell."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+import aiohttp
+import pytest
+
+from kvstore.embedded import EmbeddedClient
+from services.shared.web.public_keys import JWKS_PATH
+from tests.services.helpers.shop import Shop
+
+HOME = {"name": "Ada", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+
+
+async def test_placing_orders_makes_no_request_to_users_or_its_store(
+    split_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The user service polls its own store. So it is stopped, and something that counts takes its port."""
+    shop = split_shop
+    await shop.stock(await shop.staff(), "cup", 1000)
+    buyers = [await shop.register(), *[await shop.customer() for _ in range(4)]]  # orders has seen none of their tokens
+    port = shop.users.port
+    await shop.users.close()
+    to_users: list[bytes] = []
+    to_store: list[object] = []
+
+    async def count(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        line = await reader.readline()
+        if JWKS_PATH.encode() not in line:  # orders asks for the keys every 30 s. No order can wait for that here
+            to_users.append(line)
+        writer.close()
+
+    node = cast(EmbeddedClient, shop.store_of_users)._connector_here.node
+    assert node is not None
+    handle = node.handle
+
+    def counted(frame: Any, *more: Any) -> None:
+        to_store.append(frame)
+        handle(frame, *more)
+
+    monkeypatch.setattr(node, "handle", counted)
+    async with await asyncio.start_server(count, "127.0.0.1", port), aiohttp.ClientSession() as session:
+        for buyer in 2 * buyers:
+            assert (await shop.order(buyer, {"cup": 1}, ship_to=HOME)).status == 201
+        assert (to_users, to_store) == ([], [])
+
+        # Both would have noticed a request.
+        await shop.users_store.get(b"users/user/1")
+        with pytest.raises(aiohttp.ClientError):
+            await session.post(f"http://127.0.0.1:{port}/v1/sessions")
+        assert (len(to_users), len(to_store)) == (1, 1)
