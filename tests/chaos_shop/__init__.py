@@ -1,15 +1,18 @@
 """The whole shop under faults for some minutes: `make chaos-shop MINUTES=10`, or `python -m tests.chaos_shop --help`.
 
-The processes are three store nodes, two order services, one user service, two workers and the sandbox provider, which
-fails by chance in every way that it knows. Simulated shoppers (`services/tools/shoppers`) try to buy more than there
-is. Meanwhile processes of all kinds are killed (SIGKILL) and started again. The seed chooses them. Then the faults end.
-The campaign waits until all work is done, places more orders, and reads everything back that was acknowledged. The
-auditor checks the store and the provider's books.
+Each service has a cluster of three nodes. There are two order services, one user service, two workers and the sandbox
+provider, which fails by chance in every way that it knows. Simulated shoppers (`services/tools/shoppers`) try to buy
+more than there is, and others erase their accounts. Meanwhile processes of all kinds are killed (SIGKILL) and started
+again. The seed chooses them. Each service and each cluster is also down as a whole. Then the faults end. The campaign
+waits until all work is done, places more orders, and reads everything back that was acknowledged. The auditor checks
+both stores and the provider's books.
 
 | file | content |
 |---|---|
 | `shop.py` | the processes, and functions to kill them |
 | `kills.py` | the order of the kills |
+| `outages.py` | when a whole service or cluster is down, and what must go on meanwhile |
+| `leavers.py` | shoppers who end sessions and erase accounts, and the check that orders learns of each |
 | `provider.py` | controls the provider's failures, and counts them |
 | `campaign.py` | runs everything, and decides what a violation is |
 

@@ -1,23 +1,26 @@
-"""One campaign: shoppers, kills, and a provider that fails. Then the faults end, and everything must be in order.
+"""One campaign: shoppers, kills, outages, and a provider that fails. Then the faults end, and all must be in order.
 
 These are violations (`Violation`):
 - a process ends by itself or does not come back, or a service logs an unexpected exception;
 - the shoppers count an error: a wrong answer, or something acknowledged that is not true any more;
+- an erasure or an ended session does not arrive at the order service;
 - jobs are still due long after the last fault, or were parked for a reason that is not listed;
 - an order cannot be placed, paid and confirmed after the last fault;
 - by the provider's books an order was paid twice, the auditor finds something, or replicas differ.
 
-Targets (`Promise`) make sure that enough happened: orders, kills, and failures of every kind.
+Targets (`Promise`) make sure that enough happened: orders, kills, and failures of every kind. In each outage, the
+other service must have gone on.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -28,15 +31,18 @@ import msgspec
 import kvstore
 from services.orders.job_handlers import PARK_REASONS
 from services.shared.store.ids import now_ms
-from services.shared.work.jobs import CLAIMS, JOBS, PARKED, decode_job, decode_parked
+from services.shared.store.owners import Service
+from services.shared.work import jobs
 from services.tools.shoppers.client import Refused
 from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
 from services.tools.shoppers.simulation import Options as ShoppersOptions
 from services.tools.shoppers.simulation import Simulation
 from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
+from tests.chaos_shop.leavers import Leavers
+from tests.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
 from tests.chaos_shop.provider import RATES, ProviderControl
-from tests.chaos_shop.shop import Shop
+from tests.chaos_shop.shop import Shop, nodes_of
 from tests.cluster.harness import ROOT, until
 
 # After many failures a job pauses for five minutes, and further jobs follow.
@@ -44,17 +50,23 @@ QUIET_WITHIN_S = 420.0
 CONFIRMED_WITHIN_S = 60.0
 AUDIT_WITHIN_S = 300.0
 HEAL_WITHIN_S = 20.0
+# A killed user service holds its claim for 10 s, a delivery pauses for 5 s, and a process learns of a mark in 10 s.
+ARRIVED_WITHIN_S = 60.0
 # The least that a campaign of ten minutes must see. For other durations it is in proportion.
 ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
+ENDS_PER_MINUTE = 10
 _STORIES_MAX = 20
+
+Stores = dict[Service, kvstore.Client]
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     minutes: Annotated[float, option("minutes with faults")] = 10.0
     seed: Annotated[int, option("decides what shoppers do, and which processes are killed")] = 1
     shoppers: Annotated[int, option("how many shop at the same time")] = 200
+    has_outages: bool = True
     accounts: int = 50
     hot_products: int = 20
     stock: int = 20
@@ -75,6 +87,10 @@ class Statistics(msgspec.Struct, kw_only=True):
     """The results of a campaign. Times are seconds since it began."""
 
     kills: dict[str, int] = {}
+    outages: list[Survived] = []
+    ends_arrived: dict[str, int] = {}
+    ends_missing: int = 0
+    longest_arrival_s: float = 0.0
     failures: dict[str, int] = {}
     parked: dict[str, int] = {}
     quiet_after_s: float = 0.0
@@ -92,6 +108,7 @@ class ShopChaos(Campaign[Options]):
         super().__init__(options, out)
         self.figures = Statistics()
         self.simulation: Simulation | None = None
+        self._lanes = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
 
     @property
     def processes_killed(self) -> int:
@@ -102,14 +119,20 @@ class ShopChaos(Campaign[Options]):
         opening = Shop.open(
             self.path, pay_within_minutes=options.pay_within_minutes, seed=options.seed, rates=RATES
         )  # fmt: skip
-        async with opening as shop, aiohttp.ClientSession() as session:
+        async with (
+            opening as shop,
+            aiohttp.ClientSession() as session,
+            shop.clusters[Service.ORDERS].client() as store,
+        ):
             provider = ProviderControl(session, shop.url("psp"))
+            shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
             with self.collecting("wrong answers from the services"):
-                async with Simulation.open(self._shoppers(shop), await staff_of(shop.cluster.endpoints)) as simulation:
+                async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
+                    leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     self.began = time.monotonic()
-                    await self._shopping(shop, simulation, provider)
-                    await self._end(shop, simulation, provider)
+                    await together(self._shopping(shop, simulation, leavers, provider), beside=[leavers.watch(store)])
+                    await together(self._end(shop, simulation, leavers, provider, store), beside=[leavers.watch(store)])
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
 
@@ -132,7 +155,7 @@ class ShopChaos(Campaign[Options]):
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    async def _shopping(self, shop: Shop, simulation: Simulation, provider: ProviderControl) -> None:
+    async def _shopping(self, shop: Shop, simulation: Simulation, leavers: Leavers, provider: ProviderControl) -> None:
         """Shop until the shop has closed and the last customer has gone. Raises Violation."""
         options = self.options
         self.say(f"{options.shoppers} shoppers come; kills begin")
@@ -141,65 +164,122 @@ class ShopChaos(Campaign[Options]):
             lane(options.seed, SERVICE_ROUND, options.service_pause_s),
             lane(options.seed, STORE_ROUND, options.store_pause_s),
         )
-        killing = [self._kill(shop, provider, kills, lasts_s) for kills in lanes]
-        await together(simulation.run(), *killing, beside=[provider.watch()])
+        faults = [self._kills(shop, provider, *one, lasts_s) for one in zip(lanes, self._lanes, strict=True)]
+        if options.has_outages:
+            faults.append(self._outages(shop, lambda: _sales(simulation) + leavers.counts, lasts_s))
+
+        async def close_after_faults() -> None:
+            """On a busy machine, the last outage may come late. It needs shoppers all the same."""
+            await together(*faults)
+            simulation.close()
+
+        await together(
+            simulation.run(math.inf), leavers.run(simulation), close_after_faults(), beside=[provider.watch()]
+        )
         await provider.look()
         self.figures.failures = provider.counts
         self.figures.faults_lasted_s = self.now()
 
-    async def _kill(self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], lasts_s: float) -> None:
-        """Carry out the kills of one lane until the time is up. At the end all processes run
-        again. Raises Violation."""
+    async def _kills(
+        self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
+    ) -> None:
+        """Carry out the kills of one lane until the time is up. At the end all processes run again. Raises
+        Violation."""
         for kill in kills:
             await asyncio.sleep(max(0.0, min(kill.pause_s, lasts_s - self.now())))
-            if self.now() >= lasts_s:
-                return
-            if fallen := shop.fallen():
-                raise Violation("a process ended by itself", ", ".join(fallen))
-            what, killed = kill.target.name, self.figures.kills
-            with checking(f"a killed process did not come back ({what})"):
-                leader = await shop.leader()
-                followers = [name for name in shop.cluster.nodes if name != leader]
-                names = kill.target.victims(Scene(leader, followers, kill.chance))
-                if "psp" in names:
-                    await provider.ends()
-                struck_at = self.now()
-                for name in names:
-                    shop.kill(name)
-                killed[what] = killed.get(what, 0) + len(names)
-                await asyncio.sleep(kill.down_s)
-                for name in names:
-                    await shop.start(name)
-                if "psp" in names:
-                    await provider.begins_again(kill.chance.getrandbits(32))
-            self.say(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
+            async with turn:
+                if self.now() >= lasts_s:
+                    return
+                await self._kill(shop, provider, kill)
+
+    async def _kill(self, shop: Shop, provider: ProviderControl, kill: Kill) -> None:
+        if fallen := shop.fallen():
+            raise Violation("a process ended by itself", ", ".join(fallen))
+        what, killed = kill.target.name, self.figures.kills
+        with checking(f"a killed process did not come back ({what})"):
+            service = kill.chance.choice(list(Service))
+            leader = await shop.leader(service)
+            followers = [name for name in nodes_of(service) if name != leader]
+            names = kill.target.victims(Scene(leader, followers, kill.chance))
+            if "psp" in names:
+                await provider.ends()
+            struck_at = self.now()
+            shop.kill(*names)
+            killed[what] = killed.get(what, 0) + len(names)
+            await asyncio.sleep(kill.down_s)
+            await shop.start(*names)
+            if "psp" in names:
+                await provider.begins_again(kill.chance.getrandbits(32))
+        self.say(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
+
+    async def _outages(self, shop: Shop, done: Callable[[], Counter[str]], lasts_s: float) -> None:
+        """Carry out the outages. `done` counts what the services have done so far. Raises Violation."""
+        for outage, at_s, down_s in schedule(self.options.seed, lasts_s):
+            await asyncio.sleep(at_s - self.now())
+            async with self._lanes[0], self._lanes[1]:
+                with checking(f"a killed process did not come back (outage of {outage.name})"):
+                    await self._outage(shop, outage, down_s, done)
+
+    async def _outage(self, shop: Shop, outage: Outage, down_s: float, done: Callable[[], Counter[str]]) -> None:
+        async def half() -> dict[str, int]:
+            before = done()
+            await asyncio.sleep(down_s / 2)
+            return {what: done()[what] - before[what] for what in GOES_ON[outage.service]}
+
+        self.say(f"{outage.name} is down")
+        shop.kill(*outage.victims)
+        before = await half()
+        shop.kill(*outage.survivors)
+        await shop.start(*outage.survivors)
+        survived = Survived(outage.name, down_s / 2, before, await half())
+        self.figures.outages.append(survived)
+        await shop.start(*outage.victims)
+        self.say(f"{outage.name} is back. Meanwhile: {survived}")
+
+    async def _arrivals(self, leavers: Leavers) -> None:
+        """Wait until each erasure and each ended session has arrived at the order service."""
+
+        async def all_have_arrived() -> bool:
+            return not leavers.waiting
+
+        with suppress(AssertionError):  # the violation below names them
+            await until(all_have_arrived, ARRIVED_WITHIN_S, "all ends arrive")
+        figures = self.figures
+        figures.ends_arrived, figures.ends_missing = dict(leavers.arrived), len(leavers.waiting)
+        figures.longest_arrival_s = leavers.longest_s
+        if leavers.waiting:
+            self.found("orders was not told", str([end.marks for end in leavers.waiting][:_STORIES_MAX]))
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
-    async def _end(self, shop: Shop, simulation: Simulation, provider: ProviderControl) -> None:
-        """Check everything after the last fault. Raises Violation, `GaveUp` and `Broken`."""
+    async def _end(
+        self, shop: Shop, simulation: Simulation, leavers: Leavers, provider: ProviderControl, store: kvstore.Client
+    ) -> None:
+        """Check everything after the last fault. `store` is that of orders. Raises Violation, `GaveUp` and `Broken`."""
         self.say("no more faults; waiting until all work is done")
         healed_at = self.now()
         await self._heal(provider)
-        async with shop.cluster.client() as store:
-            await self._quiet(store, provider)
+        async with shop.clusters[Service.USERS].client() as store_of_users:
+            stores = {Service.USERS: store_of_users, Service.ORDERS: store}
+            await self._quiet(stores, provider)
             self.figures.quiet_after_s = self.now() - healed_at
             self.say(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
             self.figures.confirmed_after = await self._more_orders(simulation)
-            await self._quiet(store, provider)
+            await self._quiet(stores, provider)
             self.say("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
             self.figures.shoppers = report_of(simulation, self.now(), read_back)
             if twice := await provider.paid_twice():
                 self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")
-            self.figures.parked = await _parked(store)
+            self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
         if unlisted:
             self.found("parked for a reason that is not listed", ", ".join(unlisted))
+        await self._arrivals(leavers)
         self.say("the auditor")
         self.figures.audit = await self._audit(shop)
         with checking("replicas differ"):
-            await shop.cluster.converged()
+            await together(*(cluster.converged() for cluster in shop.clusters.values()))
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:
@@ -212,18 +292,18 @@ class ShopChaos(Campaign[Options]):
         except TimeoutError:
             raise Violation("the provider does not come back", f"within {HEAL_WITHIN_S:g} s") from None
 
-    async def _quiet(self, store: kvstore.Client, provider: ProviderControl) -> None:
+    async def _quiet(self, stores: Stores, provider: ProviderControl) -> None:
         """Wait until no job is due or will be retried, no worker is busy, and every webhook is delivered. Jobs that
         are planned for later may stay, such as the expiry of an order. Raises Violation."""
 
         async def is_quiet() -> bool:
-            return not await under_way(store) and await provider.look() == 0
+            return not await under_way(stores) and await provider.look() == 0
 
         try:
             await until(is_quiet, QUIET_WITHIN_S, "no job is due, and no webhook is pending", poll_s=0.25)
         except AssertionError as error:
-            jobs = (await under_way(store))[:_STORIES_MAX]
-            raise Violation("jobs are still due", f"{error}: {jobs}") from None
+            left = (await under_way(stores))[:_STORIES_MAX]
+            raise Violation("jobs are still due", f"{error}: {left}") from None
 
     async def _more_orders(self, simulation: Simulation) -> int:
         """Place orders from all accounts in turn, and pay each with a good card. Return how many were confirmed."""
@@ -263,8 +343,8 @@ class ShopChaos(Campaign[Options]):
     async def _audit(self, shop: Shop) -> Any:
         """Return the auditor's report. Raises Violation if it could not do its work."""
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "services", "audit", "--endpoints", shop.cluster.endpoints,
-            "--psp-url", shop.url("psp"), "--json",
+            sys.executable, "-m", "services", "audit", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
+            "--users-endpoints", shop.clusters[Service.USERS].endpoints, "--psp-url", shop.url("psp"), "--json",
             cwd=ROOT, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:
@@ -282,6 +362,8 @@ class ShopChaos(Campaign[Options]):
         if process.returncode:
             stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
             self.found("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
+        if on_their_way := found["checked"]["events on their way"]:
+            self.found("orders was not told", f"the auditor counts {on_their_way} events on their way")
         return found
 
     def _check_processes(self, shop: Shop) -> None:
@@ -320,7 +402,16 @@ class ShopChaos(Campaign[Options]):
         if (audit := figures.audit) is not None:
             checked = f"{audit['checks']} checks of " + ", ".join(f"{n} {what}" for what, n in audit["checked"].items())
             is_clean = bool(audit["is_clean"])
+        ends_min = max(1, int(ENDS_PER_MINUTE * minutes))
+        arrived = {what: figures.ends_arrived.get(what, 0) for what in ("erasures", "ended sessions")}
         return [
+            *(map(self._promise_of, OUTAGES) if self.options.has_outages else ()),
+            Promise(
+                f"each erasure and each ended session arrives, at least {ends_min} of each",
+                f"{' and '.join(f'{count} {what}' for what, count in arrived.items())} within "
+                f"{figures.longest_arrival_s:.0f} s, {figures.ends_missing} missing",
+                min(arrived.values()) >= ends_min and not figures.ends_missing,
+            ),
             Promise(f"at least {orders_min} orders", str(orders), orders >= orders_min),
             Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
             Promise(
@@ -340,6 +431,14 @@ class ShopChaos(Campaign[Options]):
             Promise("no order is paid twice", "by the provider's books", "paid twice" not in broken),
         ]
 
+    def _promise_of(self, outage: Outage) -> Promise:
+        times = [one for one in self.figures.outages if one.name == outage.name]
+        return Promise(
+            f"{'sales' if outage.service is Service.USERS else 'sign-ins'} go on while {outage.name} is down",
+            "; ".join(map(str, times)) or "no outage",
+            bool(times) and all(one.went_on for one in times),
+        )
+
     def statistics(self) -> Statistics:
         return self.figures
 
@@ -358,21 +457,36 @@ class ShopChaos(Campaign[Options]):
         return lines + super().details()
 
 
-async def under_way(store: kvstore.Client) -> list[str]:
+def _sales(simulation: Simulation) -> Counter[str]:
+    """Count what the order service has acknowledged to the shoppers and the staff."""
+    notes = simulation.ledger.orders.values()
+    return Counter(
+        {
+            "orders placed": len(notes),
+            "orders paid": sum(note.captured > 0 for note in notes),
+            "shipments": sum(kind == "shipment" for note in notes for kind, _ in note.states),
+        }
+    )
+
+
+async def under_way(stores: Stores) -> list[str]:
     """Return the work that is left for the workers now: jobs that are due, will be retried, or are being done."""
     now = now_ms()
     found = []
-    async for record in store.scan(prefix=JOBS):
-        job = decode_job(record.value)
-        if job.due_ms <= now or job.attempt:
-            found.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
-    async for record in store.scan(prefix=CLAIMS, keys_only=True):
-        found.append(record.key.decode())
+    for service, store in stores.items():
+        async for record in store.scan(prefix=jobs.jobs_of(service)):
+            job = jobs.read_job(record)
+            assert job is not None, f"{record.key!r} is not a job"
+            if job.due_ms <= now or job.attempt:
+                found.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
+        async for record in store.scan(prefix=jobs.claims_of(service), keys_only=True):
+            found.append(record.key.decode())
     return found
 
 
-async def _parked(store: kvstore.Client) -> dict[str, int]:
+async def _parked(stores: Stores) -> dict[str, int]:
     counts: Counter[str] = Counter()
-    async for record in store.scan(prefix=PARKED):
-        counts[decode_parked(record.value).code] += 1
+    for service, store in stores.items():
+        async for record in store.scan(prefix=jobs.parked_of(service)):
+            counts[jobs.read_parked(service, record).code] += 1
     return dict(counts)

@@ -1,7 +1,7 @@
 """The order of the kills. It follows from the seed, except for the store's leader at that moment.
 
-There are two independent lanes, one for store nodes and one for services. So a service may start just when the cluster
-has no leader. In each lane, the next kill comes after a pause when the last one is over.
+There are two independent lanes, one for the nodes of both clusters and one for services. So a service may start just
+when its cluster has no leader. In each lane, the next kill comes after a pause when the last one is over.
 
 To add a kind of kill, put a `Target` into a round.
 """
@@ -16,7 +16,7 @@ from tests.campaign import rounds
 
 
 class Scene(NamedTuple):
-    """The store's nodes at the moment of a kill, and the kill's own chance."""
+    """The nodes of one cluster at the moment of a kill, and the kill's own chance."""
 
     leader: str
     followers: list[str]

@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+from services.shared.store.owners import Service
+from tests.campaign import together
 from tests.cluster.harness import ClusterProcesses, free_ports, until
 from tests.services.helpers.processes import Process, ServiceProcess, WorkerProcess
 
@@ -16,14 +18,21 @@ READY_S = 60.0
 _STATUS_S = 5.0
 _NEVER_IN_A_LOG = re.compile(rb'"exception":"|Traceback \(most recent call last\)')
 _LINE_CHARS = 1500
+# The names of the processes of each service.
+PROCESSES = {Service.USERS: ("users",), Service.ORDERS: ("orders 1", "orders 2", "worker 1", "worker 2")}
+
+
+def nodes_of(service: Service) -> tuple[str, ...]:
+    """Return the names of the nodes of a service's cluster."""
+    return tuple(f"n{number} of {service}" for number in (1, 2, 3))
 
 
 class Shop:
-    """`async with Shop.open(path, …) as shop` starts the processes. `services` maps the names that `kills.py`
-    uses to the processes."""
+    """`async with Shop.open(path, …) as shop` starts the processes. `clusters` has the cluster of each service.
+    `services` maps the names that `kills.py` uses to the processes."""
 
-    def __init__(self, cluster: ClusterProcesses, services: dict[str, Process]) -> None:
-        self.cluster = cluster
+    def __init__(self, clusters: dict[Service, ClusterProcesses], services: dict[str, Process]) -> None:
+        self.clusters = clusters
         self.services = services
         self.down: set[str] = set()
         """Processes that were killed and must not run now."""
@@ -31,12 +40,18 @@ class Shop:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, path: Path, *, pay_within_minutes: float, seed: int, rates: dict[str, float]
+        cls, path: Path, *, pay_within_minutes: float, seed: int, rates: dict[str, float], shares_cluster: bool = False
     ) -> AsyncIterator[Shop]:
         """`rates`: the provider's failures from its first start on, also after every restart."""
-        async with ClusterProcesses(path, 3) as cluster, AsyncExitStack() as stack:
-            endpoints = cluster.endpoints
-            orders_port, other_port, psp_port = free_ports(3)
+        paths = {service: path / service for service in Service}  # each service remembers its cluster there
+        for directory in paths.values():
+            directory.mkdir()
+        clusters = {service: ClusterProcesses(paths[service]) for service in Service}
+        if shares_cluster:
+            clusters[Service.USERS] = clusters[Service.ORDERS]
+        async with AsyncExitStack() as stack:
+            await together(*map(stack.enter_async_context, set(clusters.values())))
+            users_port, orders_port, other_port, psp_port = free_ports(4)
             failures = [f"--failure={kind}={rate}" for kind, rate in rates.items()]
             psp = ServiceProcess(
                 "sandbox-psp", None, path, f"--seed={seed}", f"--data-dir={path / 'psp'}",
@@ -44,80 +59,78 @@ class Shop:
             )  # fmt: skip
             # All simulated customers share a few accounts, which would use up their allowance.
             unlimited = "--customer-kib-per-day=0"
-            options: tuple[str, ...] = (
-                "--psp-url",
-                psp.url,
-                "--pay-within-minutes",
-                str(pay_within_minutes),
-                unlimited,
-            )
-            to_orders = f"--orders-url=http://127.0.0.1:{orders_port}"
-            users = ServiceProcess("users", endpoints, path, "--trusted-proxy=127.0.0.1", unlimited, to_orders)
-            options += ("--users-url", users.url)
+            users = ServiceProcess(
+                "users", clusters[Service.USERS].endpoints, paths[Service.USERS], "--trusted-proxy=127.0.0.1",
+                f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
+                port=users_port,
+            )  # fmt: skip
+            of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}")
+            options = (f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited)
             services: dict[str, Process] = {
                 "psp": psp,
                 "users": users,
-                "orders 1": ServiceProcess("orders", endpoints, path, *options, port=orders_port),
-                "orders 2": ServiceProcess("orders", endpoints, path, *options, port=other_port),
-                "worker 1": WorkerProcess(endpoints, path, "--psp-url", psp.url, name="worker-1"),
-                "worker 2": WorkerProcess(endpoints, path, "--psp-url", psp.url, name="worker-2"),
+                "orders 1": ServiceProcess("orders", *of_orders, *options, port=orders_port),
+                "orders 2": ServiceProcess("orders", *of_orders, *options, port=other_port),
+                "worker 1": WorkerProcess(*of_orders, name="worker-1"),
+                "worker 2": WorkerProcess(*of_orders, name="worker-2"),
             }
-            for service in services.values():
-                await stack.enter_async_context(service)
-            yield cls(cluster, services)
+            await together(*map(stack.enter_async_context, services.values()))
+            yield cls(clusters, services)
 
     def url(self, name: str) -> str:
         service = self.services[name]
         assert isinstance(service, ServiceProcess), name
         return service.url
 
-    @property
-    def names(self) -> list[str]:
-        return [*self.cluster.nodes, *self.services]
+    def kill(self, *names: str) -> None:
+        """Kill processes (SIGKILL), and wait until they are gone."""
+        self.down.update(names)
+        for name in names:
+            if name in self.services:
+                self.services[name].kill()
+            else:
+                node, service = _node(name)
+                self.clusters[service].kill(node)
 
-    def kill(self, name: str) -> None:
-        """Kill a process (SIGKILL), and wait until it is gone."""
-        self.down.add(name)
-        if name in self.services:
-            self.services[name].kill()
-        else:
-            self.cluster.kill(name)
+    async def start(self, *names: str) -> None:
+        """Start killed processes together, and wait until they do their work. Raises AssertionError if they do not."""
+        await together(*map(self._start, names))
 
-    async def start(self, name: str) -> None:
-        """Start a killed process, and wait until it does its work. Raises AssertionError if it does not."""
+    async def _start(self, name: str) -> None:
+        self.down.discard(name)
         if name in self.services:
-            service = self.services[name]
-            service.start()
-            self.down.discard(name)
+            self.services[name].start()
             async with asyncio.timeout(READY_S):
-                while not await _is_ready(service):
+                while not await _is_ready(self.services[name]):
                     pass
         else:
-            self.cluster.start(name)
-            self.down.discard(name)
-            await self.leader()
+            node, service = _node(name)
+            self.clusters[service].start(node)
+            await self.leader(service)
 
-    async def leader(self) -> str:
-        """Return the node that leads in the newest term that any node knows. Raises AssertionError if there is none."""
-        found = ""
+    async def leader(self, service: Service) -> str:
+        """Return the node that leads in the newest term that any node of this service knows. Raises AssertionError if
+        there is none."""
+        cluster, found = self.clusters[service], ""
 
         async def is_known() -> bool:
             nonlocal found
-            running = [name for name, node in self.cluster.nodes.items() if node.running]
-            answers = await asyncio.gather(*(self.cluster.status(name, timeout_s=_STATUS_S) for name in running))
+            running = [name for name, node in cluster.nodes.items() if node.running]
+            answers = await asyncio.gather(*(cluster.status(name, timeout_s=_STATUS_S) for name in running))
             looks = [answer for answer in answers if answer is not None]
             term = max((look.term for look in looks), default=0)
             found = next((look.name for look in looks if look.role == "leader" and look.term == term), "")
             return bool(found)
 
         await until(is_known, READY_S, "a leader", poll_s=0.1)
-        return found
+        return f"{found} of {service}"
 
     def fallen(self) -> list[str]:
         """Return the processes that ended by themselves."""
-        nodes = {name for name, node in self.cluster.nodes.items() if not node.running}
-        services = {name for name, service in self.services.items() if not service.running}
-        return sorted((nodes | services) - self.down)
+        nodes = {
+            f"{name} of {service}": node for service in Service for name, node in self.clusters[service].nodes.items()
+        }
+        return sorted({name for name, one in (nodes | self.services).items() if not one.running} - self.down)
 
     def outcries(self) -> list[str]:
         """Return the lines of the services' logs with unexpected exceptions."""
@@ -130,6 +143,11 @@ class Shop:
                     if _NEVER_IN_A_LOG.search(line)
                 ]
         return found
+
+
+def _node(name: str) -> tuple[str, Service]:
+    node, _, service = name.partition(" of ")
+    return node, Service(service)
 
 
 async def _is_ready(service: Process) -> bool:

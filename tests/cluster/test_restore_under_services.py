@@ -20,7 +20,7 @@ from tests.services.helpers.processes import command
 
 async def shop_for_a_while(shop: Shop, seed: int) -> None:
     code, told = await command(
-        "shoppers", "--endpoints", shop.cluster.endpoints, "--users-url", shop.url("users"),
+        "shoppers", "--endpoints", shop.clusters[Service.USERS].endpoints, "--users-url", shop.url("users"),
         "--orders-url", shop.url("orders 1"), "--minutes", "0.03", "--shoppers", "4", "--accounts", "3",
         "--hot-products", "3", "--seed", str(seed), "--json",
     )  # fmt: skip
@@ -31,10 +31,10 @@ async def shop_for_a_while(shop: Shop, seed: int) -> None:
 async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
     file = str(tmp_path / "shop.backup")
     async with (
-        Shop.open(tmp_path, pay_within_minutes=5.0, seed=1, rates={}) as shop,
+        Shop.open(tmp_path, pay_within_minutes=5.0, seed=1, rates={}, shares_cluster=True) as shop,
         aiohttp.ClientSession() as session,
     ):
-        cluster = shop.cluster
+        cluster = shop.clusters[Service.ORDERS]
 
         async def readiness(name: str) -> int:
             async with session.get(f"{shop.url(name)}/readyz") as answer:

@@ -1,7 +1,7 @@
 """The whole shop with kills and a provider that fails: a short version of `make chaos-shop`.
 
 `tests.chaos_shop.campaign` checks the result: everything that was acknowledged is still true, orders are confirmed
-after the last fault, and the auditor finds nothing.
+after the last fault, and the auditor finds nothing. There are no outages here, because they take too long.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ import pytest
 
 from tests.chaos_shop.campaign import Options, ShopChaos
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Scene, Target, lane
+from tests.chaos_shop.outages import OUTAGES, schedule
 
 
 async def test_the_shop_is_in_order_after_kills_and_failures(tmp_path: Path) -> None:
     options = Options(
         minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, patience_s=3.0, service_pause_s=1.5,
-        store_pause_s=2.0, pay_within_minutes=0.1, orders_after=6, seed=3,
+        store_pause_s=2.0, pay_within_minutes=0.1, orders_after=6, seed=3, has_outages=False,
     )  # fmt: skip
     campaign = ShopChaos(options, tmp_path)
     await campaign.run()
@@ -26,6 +27,7 @@ async def test_the_shop_is_in_order_after_kills_and_failures(tmp_path: Path) -> 
     assert figures.shoppers is not None
     assert figures.shoppers.orders_read_back >= 20
     assert figures.confirmed_after == 6
+    assert set(figures.ends_arrived) == {"erasures", "ended sessions"}
     assert campaign.processes_killed >= 3
     assert figures.audit["is_clean"] is True
     assert figures.audit["checked"]["orders"] >= figures.shoppers.orders_placed
@@ -39,6 +41,14 @@ def test_the_seed_decides_the_kills_and_a_round_has_every_target() -> None:
     assert [kill[:3] for kill in one] == [kill[:3] for kill in same]
     assert [kill[:3] for kill in one] != [kill[:3] for kill in other]
     assert {kill.target for kill in one} == set(SERVICE_ROUND)
+
+
+@pytest.mark.parametrize(("minutes", "down_s", "rounds"), [(2, 12.0, 1), (10, 60.0, 1), (25, 60.0, 2)])
+def test_a_campaign_has_every_outage(minutes: int, down_s: float, rounds: int) -> None:
+    planned = list(schedule(1, 60.0 * minutes))
+    assert sorted(outage for outage, _, _ in planned) == sorted(rounds * OUTAGES)
+    assert {lasts_s for _, _, lasts_s in planned} == {down_s}
+    assert planned[-1][1] + down_s < 60 * minutes
 
 
 @pytest.mark.parametrize("target", [*STORE_ROUND, *SERVICE_ROUND], ids=lambda target: target.name)

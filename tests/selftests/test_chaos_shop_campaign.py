@@ -11,10 +11,12 @@ import pytest
 import kvstore
 from services.orders.payments.provider import Authorise, Capture, Operation, Succeeded, request_key
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.sandbox_psp.failures import Failure
 from services.tools.shoppers.command import ShoppersReport
 from tests.chaos_shop.campaign import Options, ShopChaos, Statistics, under_way
+from tests.chaos_shop.outages import OUTAGES, Survived
 from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.services.helpers.psp import Psp
 from tests.stores import embedded_store
@@ -28,11 +30,20 @@ def shoppers(**changes: Any) -> ShoppersReport:
     return ShoppersReport(**{**fields, **changes})
 
 
+def survived(erasures: int) -> list[Survived]:
+    """Return all outages. In the last one, there were this many erasures after the restart."""
+    enough = {"sign-ins": 50, "erasures": 5}
+    *others, last = OUTAGES
+    outages = [Survived(outage.name, 30.0, enough, enough) for outage in others]
+    return [*outages, Survived(last.name, 30.0, enough, enough | {"erasures": erasures})]
+
+
 def finished(**changes: Any) -> ShopChaos:
     """Return a good campaign, with these changes of its figures."""
     campaign = ShopChaos(Options(), Path())
     fields: dict[str, Any] = {
         "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
+        "outages": survived(5), "ends_arrived": {"erasures": 100, "ended sessions": 100},
         "shoppers": shoppers(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
     }  # fmt: skip
     campaign.figures = Statistics(**{**fields, **changes})
@@ -53,6 +64,10 @@ def test_a_good_campaign() -> None:
         ({"shoppers": shoppers(orders_placed=1999)}, "at least 2000 orders"),
         ({"failures": {**dict.fromkeys(map(str, Failure), 20), "acts_late": 19}}, "each failure"),
         ({"failures": {}}, "each failure"),
+        ({"outages": survived(4)}, "sign-ins go on while the cluster of orders is down"),
+        ({"outages": survived(5)[1:]}, "sales go on while the service users is down"),
+        ({"ends_missing": 1}, "each erasure and each ended session arrives"),
+        ({"ends_arrived": {"ended sessions": 100}}, "each erasure and each ended session arrives"),
         ({"confirmed_after": 49}, "50 orders confirmed"),
     ],
 )
@@ -88,19 +103,21 @@ async def test_due_and_failed_jobs_count_as_under_way(tmp_path: Path) -> None:
 
 
 async def _is_under_way(store: kvstore.Client) -> None:
+    stores = dict.fromkeys(Service, store)
     later_ms = now_ms() + 3_600_000
-    await store.txn(success=[jobs.put("expire", "1", due_ms=later_ms)])
-    assert await under_way(store) == []  # that job is not due yet
-    await store.txn(success=[jobs.put("payment", "1-1")])
-    assert await under_way(store) == ["payment 1-1, attempt 0 []"]
-    job = jobs.decode_job((await store.range(prefix=jobs.JOBS)).records[0].value)
+    await store.txn(success=[jobs.put(Service.ORDERS, "expire", "1", due_ms=later_ms)])
+    assert await under_way(stores) == []  # that job is not due yet
+    await store.txn(success=[jobs.put(Service.USERS, "mail", "1-1")])
+    assert await under_way(stores) == ["mail 1-1, attempt 0 []"]
+    (record,) = (await store.range(prefix=jobs.jobs_of(Service.USERS))).records
+    job = jobs.read_job(record)
+    assert job is not None
     async with store.lease(5.0) as lease:
-        (record,) = (await store.range(job.key)).records
         run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
         assert run is not None
-        assert len(await under_way(store)) == 2
-        await run.again("provider_unknown", 3600.0)
-    assert await under_way(store) == ["payment 1-1, attempt 1 [provider_unknown]"]
+        assert len(await under_way(stores)) == 2
+        await run.again("mailer_away", 3600.0)
+    assert await under_way(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
 
 
 async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 Each account has its own network address, so that rate limits see many clients. It is sent in `X-Forwarded-For`. The
 services believe it if they run with `--trusted-proxy 127.0.0.1`. Access tokens are renewed long before they expire, to
 test refresh tokens as well. If the answer to a refresh is lost, the session may end. Then the account signs in again.
+While the user service is away, customers go on with the token that they have.
 """
 
 from __future__ import annotations
@@ -14,13 +15,15 @@ from collections.abc import AsyncGenerator
 from random import Random
 from typing import Any, Final
 
-from services.tools.shoppers.client import Answer, Refused, ServiceClient, StreamEvent
+from services.tools.shoppers.client import Answer, GaveUp, Refused, ServiceClient, StreamEvent
 
 # The delivery address of all customers.
 ADDRESS: Final = {"name": "A Shopper", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
 
 # A token is renewed at a random age between these two. It would be valid for 600 s.
 RENEW_AFTER_S: Final = (60.0, 240.0)
+# A token is not used in the last part of its life, because a request may be repeated for a while.
+_MARGIN_S: Final = 120.0
 # Sign-ins at a time. More would only wait for the cores that hash their passwords.
 _AT_ONCE_MAX: Final = 4
 _SESSION_OVER: Final = ("invalid_refresh_token", "refresh_token_reused")
@@ -48,7 +51,7 @@ class Account:
         self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
         self._access = self._account = ""
         self._refresh = ""
-        self._renew_at = 0.0
+        self._renew_at = self._good_until = 0.0
         self._renewing = asyncio.Lock()
 
     async def register(self, name: str, age: int) -> None:
@@ -72,12 +75,17 @@ class Account:
             await self.sign_in()
 
     async def token(self) -> str:
-        """Return an access token. Renews it if it is old."""
-        if time.monotonic() < self._renew_at:
+        """Return an access token. Renews it if it is old. While it is still good, only one caller waits for that."""
+        now = time.monotonic()
+        if now < self._renew_at or (self._renewing.locked() and now < self._good_until):
             return self._access
         async with self._renewing:
-            if time.monotonic() >= self._renew_at:
-                await self._renew()
+            try:
+                if time.monotonic() >= self._renew_at:
+                    await self._renew()
+            except GaveUp:
+                if time.monotonic() >= self._good_until:
+                    raise
         return self._access
 
     async def account_token(self) -> str:
@@ -92,6 +100,7 @@ class Account:
                 allowed=_SESSION_OVER,
             )  # fmt: skip
         except Refused:
+            self._good_until = 0.0
             await self.sign_in()
         else:
             self._take(answer)
@@ -101,6 +110,7 @@ class Account:
         self._account = answer.body["account_token"]
         self.user_id = answer.body["user_id"]
         self._renew_at = time.monotonic() + self._chance.uniform(*RENEW_AFTER_S)
+        self._good_until = time.monotonic() + answer.body["expires_in"] - _MARGIN_S
 
     async def ask(
         self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **more: Any
@@ -116,7 +126,7 @@ class Account:
             if refused.code not in _SIGNED_OUT:
                 raise
         if token == self._access:  # the session has ended, because the answer to a refresh came too late
-            self._renew_at = 0.0
+            self._renew_at = self._good_until = 0.0
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
 
     async def do(

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -173,7 +174,8 @@ class ServiceClient:
         try:
             async with self._session.get(url, headers=headers, timeout=timeout) as response:
                 if response.status != 200:
-                    self._judged(endpoint, template, response, await response.read(), began, 1, ())
+                    with suppress(Refused):  # the session has just ended. The next request gets a new token
+                        self._judged(endpoint, template, response, await response.read(), began, 1, ("invalid_token",))
                     return
                 self._tally.answered(endpoint, "200", _since_ms(began))
                 seq, type_ = 0, ""

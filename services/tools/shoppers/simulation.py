@@ -101,7 +101,7 @@ class Simulation:
         await self._staff.open_shop(self.options.stock)
 
     async def run(self, minutes: float | None = None) -> None:
-        """Run customers and staff for the given time. May be called again."""
+        """Run customers and staff for the given time, or until `close`. May be called again."""
         self._ends_at = time.monotonic() + 60 * (self.options.minutes if minutes is None else minutes)
         staff = [
             asyncio.create_task(work)
@@ -114,22 +114,28 @@ class Simulation:
         ]
         shoppers = [asyncio.create_task(self._shopper(number)) for number in range(self.options.shoppers)]
         try:
-            await self._until_done(shoppers, staff, self._ends_at + GRACE_S)
+            await self._until_done(shoppers, staff)
         finally:
             for task in (*shoppers, *staff):
                 task.cancel()
             await asyncio.gather(*shoppers, *staff, return_exceptions=True)
         await self._staff.finish_returns()
 
-    async def _until_done(
-        self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]], until: float
-    ) -> None:
+    @property
+    def is_open(self) -> bool:
+        return time.monotonic() < self._ends_at
+
+    def close(self) -> None:
+        """Let no more customers come."""
+        self._ends_at = time.monotonic()
+
+    async def _until_done(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
         """Wait until all customers are done. If a task raises, the simulation itself has a bug, and the error is
         raised."""
         waiting = set(shoppers)
-        while waiting and time.monotonic() < until:
+        while waiting and (left_s := self._ends_at + GRACE_S - time.monotonic()) > 0:
             done, _ = await asyncio.wait(
-                (*waiting, *staff), timeout=until - time.monotonic(), return_when=asyncio.FIRST_COMPLETED
+                (*waiting, *staff), timeout=min(left_s, GRACE_S), return_when=asyncio.FIRST_COMPLETED
             )
             for task in done:
                 task.result()
@@ -169,7 +175,7 @@ class Simulation:
             now = time.monotonic()
             mine = self._next_visit_at = max(now, self._next_visit_at) + 1 / self.options.rate
             await asyncio.sleep(min(mine - now, max(0.0, self._ends_at - now)))
-        return time.monotonic() < self._ends_at
+        return self.is_open
 
     def _account(self, number: int, email: str, password: str) -> Account:
         chance = Random(f"{self.options.seed} account {number}")
