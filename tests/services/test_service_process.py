@@ -204,7 +204,7 @@ async def test_create_staff(tmp_path: Path) -> None:
         code, output = await command("users", "rotate-master-key", "--endpoints", cluster.endpoints)
         assert (code, "Keep the old key" in output) == (0, True), output
         code, output = await command(
-            "orders", "--port=0", "--endpoints", cluster.endpoints, ORDERS_MASTER_KEY="another" * 5
+            "users", "--port=0", "--orders-url=", "--endpoints", cluster.endpoints, USERS_MASTER_KEY="another" * 5
         )
         assert (code, "[wrong_master_key]" in output) == (1, True), output
         for option, value in (("--mailer", "no.such:thing"), ("--trusted-proxy", "nowhere")):
