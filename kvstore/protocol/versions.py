@@ -14,7 +14,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 6 | the oldest: records, transactions, sessions, leases, access keys, Redis commands |
 | 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
 | | certificates can be revoked; a lease is renewed only with the right to write its records |
-| 8 | the right to append only; the operation `Append`; a recovery skips revisions |
+| 8 | the right to append only; the operation `Append`; a recovery skips revisions and ids of leases |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 

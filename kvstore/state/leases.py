@@ -6,8 +6,8 @@ or is revoked, all its records are deleted in one revision.
 A lease ends only by an `ExpireLeases` in the log, so it ends at the same entry on every replica. A leader change
 neither shortens nor renews it. While a whole cluster is down, log time stands still, and no lease ends.
 
-- The id of a lease is (log index << 16) | position of its request in the entry. So no id is used twice, unless a client
-  chooses an id of its own.
+- The id of a lease is (log index << 16) | position of its request in the entry. After a recovery, the ids skip as the
+  revisions do. So no id is used twice, unless a client chooses an id of its own.
 - A record is under one lease at most. `Put` sets it, `Add` keeps it.
 - A lease belongs to the access key that has granted it. To all other keys, except admin keys, it looks as if it did not
   exist: they cannot describe, keep or revoke it, or put a record under it. A record that is under it already may stay

@@ -428,7 +428,7 @@ class Machine:
         now_ms = self._sessions.now_ms
         view.budget.next_request()
         if isinstance(request, GrantLease):
-            lease_id = request.lease or (self._position.index + 1) << POSITION_BITS | at
+            lease_id = request.lease or _index_for_ids(view, self._position.index + 1) << POSITION_BITS | at
             # A client may have chosen this id, or a lease of a restored backup may have it.
             while not request.lease and view.leases.find(lease_id) is not None:
                 lease_id += 1
@@ -723,6 +723,13 @@ def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | Non
     except Refused as refusal:
         return txn.refused(refusal)
     return None
+
+
+def _index_for_ids(view: Overlay, index: int) -> int:
+    """Return the index that the ids of an entry's leases are made of. A recovery skips revisions, but its log uses the
+    indexes of the lost entries again. Clients may still have the leases of these, so the ids skip as well."""
+    skips = view.revision // model.RESTORED_AHEAD - index // model.RESTORED_AHEAD
+    return index + skips * model.RESTORED_AHEAD if skips > 0 and view.rules >= versions.WITH_APPEND else index
 
 
 def _has_share(view: Overlay) -> bool:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import io
+import shutil
 import subprocess
 import zlib
 from pathlib import Path
@@ -40,6 +41,7 @@ from kvstore.state.storage import RocksStorage
 from kvstore.system.env import SystemChance, SystemFiles
 from tests.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing
 from tests.fakes.storage import MemoryDisk
+from tests.stores import embedded_store
 
 ALONE = (Member(EMBEDDED_NODE, "", "", "", True),)
 
@@ -554,6 +556,20 @@ async def test_inspecting_a_data_directory_changes_nothing(tmp_path: Path) -> No
     before = contents(tmp_path / "store")
     offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"), digest=True)
     assert contents(tmp_path / "store") == before
+
+
+async def test_a_recovery_gives_out_no_lease_of_the_lost_entries_again(tmp_path: Path) -> None:
+    """Otherwise a program puts a record under its lease for a day, and that is somebody's lease for ten seconds."""
+
+    async def leases_of(name: str) -> set[int]:
+        async with embedded_store(tmp_path / name) as kv:
+            return {(await kv.grant_lease(60)).lease for _ in range(10)}
+
+    await leases_of("store")
+    shutil.copytree(tmp_path / "store", tmp_path / "survivor")
+    lost = await leases_of("store")
+    offline.recover(SystemFiles(), SystemChance(), RocksStorage, str(tmp_path / "survivor"), EMBEDDED_NODE)
+    assert not lost & await leases_of("survivor")
 
 
 async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
