@@ -3,7 +3,7 @@
 | event | is written, below `orders/` |
 |---|---|
 | `session.ended` | the session's marks (`services/shared/web/ended_sessions.py`) |
-| `session.all_ended` | the mark that refuses all older tokens |
+| `session.all_ended` | the marks that refuse all older tokens |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 
 Rules
@@ -76,7 +76,8 @@ class UserEventEndpoints:
             """Apply the event. Return our position if earlier events are missing."""
             await self._apply(txn, data)
             record = await txn.get(POSITION)
-            position = record.value.decode() if record is not None else NO_EVENT
+            stored = record.value.decode(errors="replace") if record is not None else ""
+            position = stored if is_event_id(stored) else NO_EVENT
             if after != NO_EVENT and not is_event_id(after):
                 return None  # nobody says what came before this event
             if not _has(position, after):
@@ -115,7 +116,7 @@ class UserEventEndpoints:
             if await txn.get(signed_out_key(Service.ORDERS, data.session_id)) is None:
                 write(txn, await self._ended.marks([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
-            write(txn, [await self._ended.mark_of_all(_issued_before_s(data))])
+            write(txn, await self._ended.marks_of_all(_issued_before_s(data)))
         elif isinstance(data, events.AccountErased):
             mark = erased_key(Service.ORDERS, data.user_id)
             if await txn.get(mark) is None:

@@ -29,6 +29,7 @@ from msgspec import Struct
 import kvstore
 from services.shared.private_files import make_private_directory, private
 from services.shared.problems import Problem
+from services.shared.store.ids import Id
 from services.shared.store.leases import forget_lost
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
@@ -44,9 +45,10 @@ log = structlog.get_logger("services.users")
 
 
 class _Line(Struct, frozen=True):
-    """A line of the file. If the machine fails while a line is written, its rest is not valid JSON, and is ignored."""
+    """A line of the file. If the machine fails while a line is written, its rest is not valid JSON, and is ignored.
+    So is a number that is not an id: the order service would refuse its event, and get no later one."""
 
-    erased: int
+    erased: Id
 
 
 class ErasedList:

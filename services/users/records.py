@@ -20,7 +20,7 @@
 | `enrolment/{user}` | `SecondFactor` that is not confirmed yet | when the account is secured |
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
-| `ended-session/…`, `signed-out/…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
+| `ended-session/…`, `signed-out…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `job/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 

@@ -285,7 +285,7 @@ class Sessions:
             if not all(map(found.is_from_backup, found.records)):
                 return 0
             now = now_ms()  # tokens have the real time
-            write(txn, [kvstore.Put(_ALL_ENDED, b""), await self._tokens.ended.mark_of_all(now // 1000)])
+            write(txn, [kvstore.Put(_ALL_ENDED, b""), *await self._tokens.ended.marks_of_all(now // 1000)])
             data = msgspec.to_builtins(events.AllSessionsEnded(now))
             EVENTS.emit(txn, events.ALL_SESSIONS_ENDED, events.ALL_ACCOUNTS, data)
             return now // 1000

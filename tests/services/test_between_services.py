@@ -3,29 +3,34 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import jwt
 import pytest
 from aiohttp import ClientResponse, web
-from aiohttp.test_utils import RawTestServer
+from aiohttp.test_utils import RawTestServer, TestServer
 
 import kvstore
 from kvstore.cli.main import run
+from kvstore.protocol.limits import EMBEDDED_NODE
 from services.contracts import events
-from services.orders.app import Settings
+from services.orders.app import Settings, create_app
 from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.user_events import POSITION
 from services.shared import private_files
 from services.shared.events import delivery, log, rounds
 from services.shared.events.delivery import Delivery
-from services.shared.events.records import SubscriberKeys, decode_progress
-from services.shared.events.signatures import USERS_VARIABLE, new_secret, sign, users_secrets, verify
+from services.shared.events.records import Progress, SubscriberKeys, decode_progress
+from services.shared.events.sending import EVERYWHERE, send, webhook_session
+from services.shared.events.signatures import USERS_VARIABLE, new_secret, secret_of, sign, users_secrets, verify
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
@@ -66,6 +71,11 @@ async def restored(file: Path) -> Path:
     directory = file.with_name(f"{file.name}-{time.monotonic_ns()}")
     assert await asyncio.to_thread(run, ["restore", str(file), "--data-dir", str(directory)]) == 0
     return directory
+
+
+async def recovered(survivor: Path) -> Path:
+    assert await asyncio.to_thread(run, ["recover", str(survivor), "--name", EMBEDDED_NODE, "--yes"]) == 0
+    return survivor
 
 
 def orders_again(shop: Shop, port: int, store: kvstore.Client) -> Shop:
@@ -157,6 +167,94 @@ async def test_events_may_come_twice_out_of_order_and_with_unknown_types(store: 
         # A clock that is far ahead does not lock out those who sign in later.
         assert (await post(shop, 4, events.ALL_SESSIONS_ENDED, {"ended_ms": 2 * now_ms()})).status == 204
         assert (await shop.order(await shop.customer(), {"cup": 1})).status == 201
+
+
+async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_heard_of_it(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", PATIENCE_S)
+    monkeypatch.setattr(ended_sessions, "AGE_MAX_S", PATIENCE_S)
+    async with Shop(store, with_users=False) as told, Shop(store, with_users=False) as other:
+        older = signed(await other.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
+        sam = Person(7, "", older.removeprefix("Bearer "))
+        await other.stock(sam, "cup", 5)
+        assert (await post(told, 1, events.ALL_SESSIONS_ENDED, {"ended_ms": now_ms()})).status == 204
+        received = {"delta": 1, "reason": "received"}
+        for answer in (
+            await other.orders.put("/v1/products/cup", json=CUP, headers=sam.headers),
+            await other.orders.delete("/v1/products/cup/picture", headers=sam.headers),
+            await other.orders.post("/v1/products/cup/stock", json=received, headers=sam.once()),
+            await other.orders.get("/v1/audit", headers=sam.headers),
+        ):
+            await problem(answer, 401, "invalid_token")
+        await other.stock(await other.staff(), "cup", 5)
+
+
+async def test_clocks_that_differ_do_not_look_like_a_restore(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Orders has more events than users knows, and the newer ones come from machines whose clocks are behind."""
+
+    async def end(session_id: str, behind_ms: int) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(log, "now_ms", lambda: now_ms() - behind_ms)
+            ended = EVENTS.append((events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": session_id}))
+        await store.txn(success=[ended])
+
+    async with Shop(store, with_users=False) as shop, webhook_session(EVERYWHERE) as session:
+        orders = orders_service.orders_subscriber(str(shop.orders.make_url("")), shop.secrets.copy)
+        sending = partial(send, session, orders.url, shop.secrets)
+        await end("a", 0)
+        stored = (await rounds.round_in_order(store, EVENTS, Progress(), orders, sending, now_ms)).progress
+        await end("b", 30_000)
+        await end("c", 60_000)
+        for _ in range(2):  # the process fails before it stores the outcome
+            outcome = await rounds.round_in_order(store, EVENTS, stored, orders, sending, now_ms)
+            assert outcome.counts == {"delivered": 2}
+            assert await rounds.ping(store, EVENTS, stored, sending, now_ms()) is None
+
+
+@pytest.mark.parametrize("position", [None, b"\xff\n"], ids=["deleted", "damaged"])
+async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, position: bytes | None) -> None:
+    """That is the repair after a worker was taken over (docs/security.md)."""
+    ada = await shop.register()
+    await erase(shop, ada)
+    await shop.told_orders()
+    marks = [erased_key(Service.ORDERS, ada.id), signed_out_key(Service.ORDERS, _session_of(ada))]
+    lost = kvstore.Delete(POSITION) if position is None else kvstore.Put(POSITION, position)
+    await shop.store.txn(success=[*map(kvstore.Delete, marks), lost])
+    for mark in marks:
+        await soon(partial(shop.store.get, mark))
+
+
+async def test_a_wrong_line_in_the_list_of_erased_accounts_holds_up_no_event(shop: Shop, tmp_path: Path) -> None:
+    listed = tmp_path / "erased"
+    listed.write_text("".join(f'{{"erased": {user_id}}}\n' for user_id in (0, -1, 2**53, 7)))
+    await compare_erased(shop.store_of_users, listed)
+    await shop.told_orders()
+    assert await jobs_to_forget(shop.store) == ["7"]
+
+
+async def test_running_services_take_up_a_new_secret(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(USERS_VARIABLE)
+    monkeypatch.setattr(kvstore, "Kept", partial(kvstore.Kept, monotonic=count(step=60).__next__))
+    secrets = {}
+    for service in Service:  # each on its own machine, and at first with different secrets
+        monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)
+        secrets[service] = users_secrets()
+    at_users, at_orders = (tmp_path / service / USERS_VARIABLE for service in (Service.USERS, Service.ORDERS))
+    old, new = at_users.read_text(), "n" * 40
+    async with TestServer(create_app(store, settings=Settings(users_secrets=secrets[Service.ORDERS]))) as orders:
+        subscriber = orders_service.orders_subscriber(str(orders.make_url("")), secrets[Service.USERS])
+        async with delivering(Delivery(store, EVENTS, [subscriber])) as made:
+            steps = [(at_orders, old), (at_users, old + new), (at_orders, new), (at_users, new), (at_orders, "short")]
+            for user_id, (file, text) in enumerate(steps, 1):
+                file.write_text(text)
+                await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure(user_id)))])
+                assert await made.wait_acknowledged("orders", None, PATIENCE_S)
+    assert secrets[Service.ORDERS]() == secrets[Service.USERS]() == [secret_of(new.encode())]
 
 
 def test_the_file_has_two_secrets_while_one_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -297,6 +395,38 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         older = signed(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
         await problem(await shop.orders.get("/v1/orders", headers={"Authorization": older}), 401, "invalid_token")
         assert (await shop.orders.get("/v1/orders", headers=(await shop.sign_in(bob.email)).headers)).status == 200
+
+
+async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: Path, cheap_hashes: None) -> None:
+    listed = tmp_path / "erased"
+
+    @asynccontextmanager
+    async def running(of_users: Path, of_orders: Path) -> AsyncIterator[Shop]:
+        async with (
+            embedded_store(of_users) as users,
+            embedded_store(of_orders) as orders,
+            Shop(orders, store_of_users=users) as shop,
+        ):
+            await compare_erased(users, listed)
+            yield shop
+            await compare_erased(users, listed)
+
+    users, orders = tmp_path / "users", tmp_path / "orders"
+    async with running(users, orders) as shop:
+        people = [await shop.register() for _ in range(3)]
+        await shop.store_of_users.backup(tmp_path / "backup")
+    survivor = shutil.copytree(orders, tmp_path / "survivor")  # it misses all that follows
+    async with running(await recovered(users), orders) as shop:
+        await problem(await shop.users.get("/v1/users/me", headers=people[0].at_users), 401, "invalid_token")
+        await erase(shop, await shop.sign_in(people[0].email))
+    # The same backup twice: the two stores use the same revisions for different events.
+    async with running(await restored(tmp_path / "backup"), orders) as shop:
+        await erase(shop, await shop.sign_in(people[1].email))
+    async with running(await restored(tmp_path / "backup"), await recovered(survivor)) as shop:
+        await shop.told_orders()
+        assert sorted(await jobs_to_forget(shop.store)) == sorted(str(one.id) for one in people[:2])
+        await shop.stock(await shop.staff(), "cup", 1)
+        assert (await shop.order(await shop.sign_in(people[2].email), {"cup": 1})).status == 201
 
 
 # --- an order service that means harm ---------------------------------------------------------------------------------

@@ -120,7 +120,7 @@ class Catalogue:
             before = decode_product(found.value) if found is not None else None
             if product.currency not in MINOR_DIGITS and (before is None or before.currency != product.currency):
                 raise field_problem("/currency", "invalid_value", f"ISO 4217 has no currency {product.currency} today")
-            compare = [by.signed_in, kvstore.unchanged(key, revision)]
+            compare = [*by.signed_in, kvstore.unchanged(key, revision)]
             if before is not None:
                 product = msgspec.structs.replace(product, created_ms=before.created_ms)
             else:
@@ -130,14 +130,13 @@ class Catalogue:
             entry = await self._audit.puts_by(by, Change(target=target_of(product.sku), before=was, after=now_is))
             operations = [*product_operations(product, before), *entry, kvstore.Range(picture_hash_key(product.sku))]
             try:
-                result = await self._store.txn(compare, operations, [by.session, kvstore.Range(key)])
+                result = await self._store.txn(compare, operations, [*by.marks, kvstore.Range(key)])
             finally:  # a write without an answer may also have taken effect
                 self.changes += 1
             if result.succeeded:
                 picture = hash_in(record_of(result.ranges[0]))
                 return Written(self._keep(product, result.revision), before is None, picture)
-            session, newer = result.ranges
-            by.check(session)
+            [newer] = by.check(result.ranges)
             found = record_of(newer)
         raise Problem("contended", "Somebody else kept changing the product: try again")
 

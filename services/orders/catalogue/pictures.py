@@ -96,11 +96,11 @@ class Pictures:
                 *showing_operations(sku, product, before, after),
                 *await self._audit.puts_by(by, change),
             ]
-            compare = [by.signed_in, kvstore.unchanged(product.key, product.mod_revision)]
-            result = await self._store.txn(compare, operations, [by.session])
+            compare = [*by.signed_in, kvstore.unchanged(product.key, product.mod_revision)]
+            result = await self._store.txn(compare, operations, by.marks)
             if result.succeeded:
                 return decode_product(product.value)
-            by.check(result.ranges[0])
+            by.check(result.ranges)
         raise Problem("contended", "Somebody else kept changing the product: try again")
 
 

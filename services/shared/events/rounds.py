@@ -11,6 +11,8 @@
 1. Each request has the header `Webhook-After`: the id of the last event that the receiver has acknowledged.
 2. If the receiver lacks that event, its store was restored. It answers 409 with `Webhook-Rewind`: the id of its last
    event. Then it gets the later ones again. If the log does not have that id, it gets all again.
+   If that id is not before the event that was sent, nothing is lost, and the answer acknowledges the event. A receiver
+   cannot always know that: the times in the ids come from different clocks.
 3. While there is nothing to send, `ping` asks the same question.
 4. Its answers cannot harm the sender. It does not hold up the sweep, which keeps only the lasting events. If it asks
    for earlier events again and again, it has to wait longer each time.
@@ -96,12 +98,13 @@ async def round_in_order(
     progress = replace(progress, retry_ms=clock_ms())  # the next round is due, unless this one reaches the end
     for event in filterfalse(subscriber.is_outdated, batch.events):
         sent = await send(event, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
-        if not sent.failure:
+        last = await _last_of_receiver(store, log, sent)
+        if not sent.failure or (last and sequence_of(last) >= event.sequence):
             counts["delivered"] += 1
             progress = replace(progress, cursor=event.sequence, acknowledged=event.id, failure="", failures=0)
-        elif (earlier := await _rewound(store, log, progress, sent, clock_ms())) is not None:
+        elif last is not None:
             counts["rewound"] += 1
-            return Outcome(earlier, [], counts)
+            return Outcome(_rewound(progress, last, clock_ms()), [], counts)
         else:
             counts["failed"] += 1
             until_ms = clock_ms() + int(1000 * min(_PAUSE_S, backoff_s(progress.failures)))
@@ -116,17 +119,23 @@ async def round_in_order(
 async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: Send, now: int) -> Progress | None:
     """Ask a configured subscriber whether it still has the last event that it has acknowledged. If it has not, return
     its new progress. The request has the id of that event, so a receiver that knows no pings takes it for a repeat."""
-    last = progress.acknowledged
-    event = Event("1.0", last, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(last), {})
-    return await _rewound(store, log, progress, await send(event, {AFTER_HEADER: last}), now)
+    known = progress.acknowledged
+    event = Event("1.0", known, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(known), {})
+    last = await _last_of_receiver(store, log, await send(event, {AFTER_HEADER: known}))
+    return _rewound(progress, last, now) if last is not None and sequence_of(last) < event.sequence else None
 
 
-async def _rewound(store: kvstore.Client, log: EventLog, progress: Progress, sent: Sent, now: int) -> Progress | None:
-    """Return the new progress of a receiver whose answer asks for earlier events, or None if it does not."""
+async def _last_of_receiver(store: kvstore.Client, log: EventLog, sent: Sent) -> str | None:
+    """Return the id of the event after which an answer asks to go on, or None if it does not ask. Return an empty text
+    if the log does not have that event."""
     asked = sent.headers.get(REWIND_HEADER)
     if sent.failure != "http_409" or asked is None:
         return None
-    last = asked if is_event_id(asked) and await log.has(store, asked) else ""
+    return asked if is_event_id(asked) and await log.has(store, asked) else ""
+
+
+def _rewound(progress: Progress, last: str, now: int) -> Progress:
+    """Return the new progress of a receiver that needs the events after the one with the id `last` again."""
     rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWINDS_COUNT_MS else 1
     pause_s = min(_REWIND_PAUSE_MAX_S, 2 ** min(rewinds - _REWINDS_FREE, 10)) if rewinds > _REWINDS_FREE else 0
     cursor = min(progress.cursor, sequence_of(last))

@@ -39,7 +39,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -52,7 +52,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.shared.store.sealing import Personal
-from services.shared.store.sessions import session_ended, signed_out_key
+from services.shared.store.sessions import marks_against, session_ended
 
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
 TEXT_CHARS_MAX: Final = 200  # enough to recognise a text
@@ -101,30 +101,34 @@ decode_entry: Final = msgspec.json.Decoder(AuditEntry).decode
 
 class StaffRequest(Struct, frozen=True):
     """A request of an account with the role staff or admin. `action` is the name of the endpoint, and `target` the
-    thing in its path: `orders/12`. It is empty if the path names none. `service` has got the request."""
+    thing in its path: `orders/12`. It is empty if the path names none. `service` has got the request.
+    `issued_s` is the time of its token, in seconds since 1970."""
 
     service: Service
     user_id: int
     session_id: str
+    issued_s: int
     action: str
     target: str
     origin: Origin
 
     @property
-    def signed_in(self) -> kvstore.Compare:
-        """A comparison that holds until the session ends."""
-        return kvstore.absent(signed_out_key(self.service, self.session_id))
+    def marks(self) -> list[kvstore.Range]:
+        """The reads of the marks that end the session, for `check` after the transaction has failed."""
+        return marks_against(self.service, self.session_id, self.issued_s)
 
     @property
-    def session(self) -> kvstore.Range:
-        """The read of the session's mark, for `check` after the transaction has failed."""
-        return kvstore.Range(signed_out_key(self.service, self.session_id), keys_only=True)
+    def signed_in(self) -> list[kvstore.Compare]:
+        """Comparisons that hold until the session ends."""
+        return [msgspec.structs.replace(kvstore.absent(read.start), end=read.end) for read in self.marks]
 
-    @staticmethod
-    def check(session: kvstore.RangeResult) -> None:
-        """Raise `Problem` `invalid_token` if the session has ended."""
-        if session.records:
+    def check(self, found: Sequence[kvstore.RangeResult]) -> Sequence[kvstore.RangeResult]:
+        """Return the results that follow those of `marks`. Raises `Problem` `invalid_token` if the session has
+        ended."""
+        count = len(self.marks)
+        if any(marks.records for marks in found[:count]):
             raise session_ended()
+        return found[count:]
 
 
 class Change(Struct, frozen=True):
@@ -208,7 +212,7 @@ class AuditLog:
     async def record_view(self, staff: StaffRequest, *customers: int) -> None:
         """Write that staff look at data of customers. Call it before the answer is sent. Raises `Problem`
         `invalid_token` if the session has ended."""
-        result = await self._store.txn([staff.signed_in], await self.puts_by(staff, Change(customers)))
+        result = await self._store.txn(staff.signed_in, await self.puts_by(staff, Change(customers)))
         if not result.succeeded:
             raise session_ended()
 

@@ -146,8 +146,8 @@ class IdempotentRequest:
         found: Sequence[kvstore.RangeResult] = ()
         compared, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
         if staff is not None:
-            compared.append(staff.signed_in)
-            reads.append(staff.session)
+            compared += staff.signed_in
+            reads += staff.marks
         for _ in range(_ATTEMPTS_MAX):
             try:
                 attempt = await prepare(found)
@@ -171,9 +171,7 @@ class IdempotentRequest:
                     attempt.done(result)
                 return attempt.answer
             answered, *others = result.ranges
-            if staff is not None:
-                staff.check(others.pop(0))
-            found = others
+            found = others if staff is None else staff.check(others)
             if answered.records:
                 return await self._repeat(answered.records[0], make_body)
         raise Problem("contended", "Other requests kept changing the same records. This one changed nothing: try again")

@@ -2,7 +2,8 @@
 
 A session also ends if the password or the role changes, and if the account is blocked or erased. Each service then
 writes `signed-out/{session}` into its own store: the user service at once, and the order service when the event
-`session.ended` arrives. The mark lasts until no token of the session is valid any more.
+`session.ended` arrives. The mark lasts until no token of the session is valid any more. A restore of the user
+service ends all sessions, also those that its backup does not know. Their mark is `signed-out-before/{time}`.
 
 Other processes learn of the mark within ten seconds (`services/shared/web/ended_sessions.py`). Until then, they accept
 the session's tokens. That is soon enough for a look at one's own orders. It is too late for a request that gives
@@ -11,12 +12,24 @@ somebody rights or money. So each transaction of staff compares that their sessi
 
 from __future__ import annotations
 
+import kvstore
 from services.shared.problems import Problem
+from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
 
 
 def signed_out_key(service: Service, session_id: str) -> bytes:
     return b"%bsigned-out/%b" % (service.prefix, session_id.encode())
+
+
+def all_signed_out_key(service: Service, issued_before_s: int) -> bytes:
+    return b"%bsigned-out-before/%016d" % (service.prefix, issued_before_s)
+
+
+def marks_against(service: Service, session_id: str, issued_s: int) -> list[kvstore.Range]:
+    """Return the reads of the marks that refuse a token. `issued_s` is its time, in seconds since 1970."""
+    later = all_signed_out_key(service, issued_s + 1), all_signed_out_key(service, ID_MAX)
+    return [kvstore.Range(signed_out_key(service, session_id), keys_only=True), kvstore.Range(*later, keys_only=True)]
 
 
 def session_ended() -> Problem:

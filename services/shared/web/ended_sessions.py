@@ -5,6 +5,7 @@
 | `ended-session/{milliseconds, 16 digits}/{session}` | empty |
 | `ended-session/{milliseconds, 16 digits}/*{seconds}` | empty. Tokens from before that time are refused |
 | `signed-out/{session}` | empty. Transactions of staff compare it (`services/shared/store/sessions.py`) |
+| `signed-out-before/{seconds, 16 digits}` | empty. The same, for all tokens from before that time |
 
 Each service has its own list. The user service writes it when it ends a session, and the order service when it gets the
 event. A lease deletes the keys when the last token has expired. Every process that verifies tokens keeps a copy.
@@ -29,7 +30,7 @@ import kvstore
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
-from services.shared.store.sessions import signed_out_key
+from services.shared.store.sessions import all_signed_out_key, signed_out_key
 
 POLL_EVERY_S: Final = 5.0
 AGE_MAX_S: Final = 10.0
@@ -84,10 +85,11 @@ class EndedSessions:
         pairs = ((ended_key(self.service, one, now), signed_out_key(self.service, one)) for one in session_ids)
         return [kvstore.Put(key, b"", lease=lease) for keys in pairs for key in keys]
 
-    async def mark_of_all(self, issued_before_s: int) -> kvstore.Put:
-        """Return the write that refuses all tokens from before a time. Call `learn_all` after its transaction."""
-        key = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
-        return kvstore.Put(key, b"", lease=await self._lease.take())
+    async def marks_of_all(self, issued_before_s: int) -> list[kvstore.Put]:
+        """Return the writes that refuse all tokens from before a time. Call `learn_all` after their transaction."""
+        listed = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
+        keys, lease = (listed, all_signed_out_key(self.service, issued_before_s)), await self._lease.take(2)
+        return [kvstore.Put(key, b"", lease=lease) for key in keys]
 
     def learn_all(self, issued_before_s: int) -> None:
         """Refuse all tokens that were issued before a time, in seconds since 1970."""

@@ -326,6 +326,7 @@ class Api:
                     self._tokens.ended.service,
                     call._caller.user_id,
                     call._caller.session_id,
+                    int(call._caller.issued_s),
                     declared.handler.__name__,
                     target.format(**arguments),
                     origin_of(request),

@@ -81,7 +81,7 @@ async def test_recovery(story: AccountStory) -> None:
 
 async def test_administration_and_erasure(story: AccountStory, store: kvstore.Client) -> None:
     do, ada, admin = story.do, story.ada, story.users.administration
-    by = StaffRequest(Service.USERS, 2, "desk", "", f"users/{ada}", CAFE)
+    by = StaffRequest(Service.USERS, 2, "desk", 0, "", f"users/{ada}", CAFE)
     await store.put(session_key(by.user_id, by.session_id), b"{}")
     root = User(by.user_id, "root@example.com", "Root", 40, Role.ADMIN, await story.passwords.hash(PASSWORD), 0)
     await store.put(user_key(root.id), await personal_data(store, Service.USERS).encode(root, root.id))

@@ -135,7 +135,7 @@ async def test_a_refused_change_leaves_the_indexes_as_they_were(shop: Shop) -> N
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_indexes_stay_correct_with_simultaneous_writers(store: kvstore.Client, seed: int) -> None:
     """Several writers, each with its own cache, change the same few products at random."""
-    by = StaffRequest(Service.ORDERS, 7, "s", "put_product", "", Origin("", "", ""))
+    by = StaffRequest(Service.ORDERS, 7, "s", 0, "put_product", "", Origin("", "", ""))
     chance = random.Random(seed)
     names = ("blue", "red", "cup", "mug", "big", "BIG", "Bïg", "small-cup")
     conflicts = 0
