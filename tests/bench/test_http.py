@@ -88,9 +88,7 @@ REQUESTS_MIN = 50  # a test gives a wrong answer to one request in twenty
 
 def everyone() -> People:
     made = [User(number, f"c{number}@example.com", "Ada", 36, Role.CUSTOMER, "", 0) for number in (7, 8, 9)]
-    return People(
-        RING, tuple(Customer(user, f"token-{user.id}", f"token-{user.id}") for user in made), "staff", b"session"
-    )
+    return People(RING, tuple(Customer(user, f"token-{user.id}", f"token-{user.id}") for user in made), "staff")
 
 
 class Seen:
@@ -210,7 +208,7 @@ async def test_tokens_are_valid_for_our_services_and_for_the_peers(tmp_path: Pat
             header = f"Bearer {customer.token}"
             caller = await ours.verify(header)
             assert caller.user_id == customer.user.id
-            assert check.caller(header) == tuple(caller)[:-1]  # the last element says how long the token is valid
+            assert check.caller(header) == (caller.user_id, caller.role, caller.session_id)
 
 
 class Clock:

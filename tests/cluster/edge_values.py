@@ -35,6 +35,7 @@ import services
 from kvstore.cli import main as kvstore_command
 from kvstore.client.url import _PARAMETERS
 from services.__main__ import main as services_command
+from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from tests.cluster.harness import ROOT, ClusterProcesses, free_ports
 from tests.environment import SECRETS
 from tests.patience import PATIENCE_S
@@ -144,6 +145,7 @@ def cases(url: str) -> Iterator[Case]:
     source = "".join(file.read_text() for file in (ROOT / "services").rglob("*.py"))
     for name in sorted(
         set(re.findall(r'(?:secret\(|variable\(|environ.get\(|: Final = )"([A-Z]+(?:_[A-Z]+)+)"', source))
+        | {*MASTER_KEY.values(), *KEY_SERVICE.values()}
     ):
         yield from [Case(path, found[path], None, "", {name: value}) for path in readers for value in (*TEXTS, ".:x")]
     for name in sorted(_PARAMETERS):
