@@ -37,8 +37,10 @@ async def take_page(kv: kvstore.Client, orders: aiohttp.ClientSession) -> bool:
         data = event["data"]
         if event["type"] == "order.placed":
             sums.update({"orders": 1, f"ordered {data['currency']}": data["total"]})
-        else:
+        elif event["type"] == "refund.succeeded":
             sums[f"refunded {data['currency']}"] += data["amount"]
+        else:  # event.unreadable: the sums may lack something
+            sums["unreadable events"] += 1
     if page["next_cursor"] != after.get("starting_after"):
         adds = [kvstore.Add(SUMS + name.encode(), amount) for name, amount in sums.items()]
         # If another copy of this program has counted the page meanwhile, the comparison fails.

@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: "Subscription {{ $labels.subscriber }} of {{ $labels.service }} is more than an hour behind"
       - alert: ShopEventsGivenUp
-        expr: sum by (service, subscriber) (increase(webhooks_total{outcome="given_up"}[15m])) > 0
+        expr: sum by (service, subscriber) (increase(webhooks_total{outcome=~"given_up|missed"}[15m])) > 0
         labels: {severity: ticket}
         annotations:
           summary: "Events for subscription {{ $labels.subscriber }} of {{ $labels.service }} were given up"

@@ -51,7 +51,7 @@ PING_EVERY_S: Final = 5.0  # a subscriber that was restored lacks its events for
 _SWEEP_EVERY_S: Final = 3600.0
 _FIRST_SWEEP_S: Final = 300.0  # not while the process starts, but also if it never lives for an hour
 _DELETES_MAX: Final = 1000  # in one transaction: other requests wait for it
-_OUTCOMES: Final = ("delivered", "failed", "given_up", "rewound")
+_OUTCOMES: Final = ("delivered", "failed", "given_up", "missed", "rewound")
 
 log = structlog.get_logger("services.events")
 
@@ -61,7 +61,8 @@ def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
     sent = Counter(
         "webhooks",
         "Attempts by outcome: delivered, failed, or rewound if the receiver asks for earlier events. An event that "
-        "fails for the last time is also given_up.",
+        "fails for the last time is also given_up. "
+        "missed counts the times that events left the log before their turn.",
         ("subscriber", "outcome"),
         registry=registry,
     )
@@ -131,7 +132,8 @@ class Delivery:
         held = await self._store.range(prefix=SubscriberKeys(self._service, name).held_since, limit=1)
         new = await self.events.read(self._store, progress.cursor, 1)
         times = [*(int(record.value) for record in held.records), *map(moment_ms, new.events)]
-        return max(0.0, (self.clock_ms() - min(times)) / 1000) if times else 0.0
+        oldest_ms = min(filter(None, times), default=0)  # an unreadable event has no time
+        return max(0.0, (self.clock_ms() - oldest_ms) / 1000) if oldest_ms else 0.0
 
     async def _progress(self, name: str) -> tuple[Progress, int]:
         record = await self._store.get(SubscriberKeys(self._service, name).progress)
@@ -160,6 +162,8 @@ class Delivery:
         subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
         queue = jobs.jobs_of(self._service, QUEUE)
         found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
+        if await self.events.move_stray(self._store, found.ranges[3].records):  # it hides the newest event
+            return
         subscribed = (outline_subscription(record.value) for record in found.ranges[0].records)
         self._names = [*self._configured, *(str(one.id) for one in subscribed if one.url)]
         known = {record.key: record for one in found.ranges[1:3] for record in one.records}
@@ -220,7 +224,7 @@ class Delivery:
             return
         for kind, count in outcome.counts.items():
             sent.labels(name, kind).inc(count)
-        if outcome.counts["failed"] or outcome.counts["rewound"]:
+        if outcome.counts["failed"] or outcome.counts["rewound"] or outcome.counts["missed"]:
             log.warning("webhooks failed", subscriber=name, code=outcome.progress.failure, **outcome.counts)
 
     async def _ping(self, session: aiohttp.ClientSession, sent: Counter, subscriber: Subscriber) -> None:

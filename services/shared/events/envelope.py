@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 from services.shared.store.ids import Timestamp
 
 CONTENT_TYPE: Final = "application/cloudevents+json"
+UNREADABLE_TYPE: Final = "event.unreadable"  # it stands for a damaged record of the log
 _ID: Final = re.compile(r"\A[0-9]{19}-[0-9]{4}-[0-9]{3}-[0-9a-f]{1,12}\Z")
 
 EventId = Annotated[
@@ -46,8 +47,10 @@ class Event(Struct, frozen=True, omit_defaults=True):
         return int(self.sequence.partition("-")[0])
 
     def is_one_of(self, types: Collection[str]) -> bool:
-        """Return whether a filter takes the event. `order.*` takes all of a kind, and an empty filter takes all."""
-        return not types or self.type in types or f"{self.type.partition('.')[0]}.*" in types
+        """Return whether a filter takes the event. `order.*` takes all of a kind, and an empty filter takes all.
+        Each filter takes an unreadable event, because it may have had any type."""
+        kind = f"{self.type.partition('.')[0]}.*"
+        return not types or self.type in types or kind in types or self.type == UNREADABLE_TYPE
 
 
 decode_event: Final = msgspec.json.Decoder(Event).decode

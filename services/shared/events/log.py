@@ -7,23 +7,30 @@
 | `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append`; its trace |
 | `event-lasting/{revision}-{number}` | a record of the log that is older than `KEPT_S`, if it has a lasting event |
 | `event-swept` | the id of the newest event that was deleted |
+| `event-stray/…` | a record that somebody has put into the log under a key of their own choice |
 
 The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the writer
 pays the same for any number of readers.
 
 An event's `sequence` is its key and its place in the record. Its id also has its time: if one backup is restored twice,
 both stores use the same revisions, but not in the same millisecond.
+
+A bad record must not stop the readers, and must not vanish unnoticed. If its value is damaged, they get one event
+`event.unreadable` in its place. If the store cannot have chosen its key, it has no events and is moved aside: a cursor
+that went to such a key would be past all later events.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
+import structlog
 
 import kvstore
-from services.shared.events.envelope import Event, sequence_of
+from services.shared.events.envelope import UNREADABLE_TYPE, Event, sequence_of
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
@@ -34,17 +41,20 @@ from services.shared.web.tracing import recorded
 KEPT_S: Final = 35 * 24 * 3600
 _SCANNED_MAX: Final = 500  # records for one read: a few milliseconds of the processor
 _EVENTS_SCANNED_MAX: Final = 2000  # the same, if the records are those of large orders
+_PLACE: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
 
 Happened = tuple[str, str, dict[str, Any]]  # type, subject, data
 
 
 class _Stored(msgspec.Struct, array_like=True):
-    at_ms: int
-    events: list[Happened]
+    at_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # an id has room for this, and so has a date
+    events: Annotated[list[Happened], msgspec.Meta(min_length=1)]
     traceparent: str = ""
 
 
 _decode: Final = msgspec.json.Decoder(_Stored).decode
+
+log = structlog.get_logger("services.events")
 
 
 class Batch(NamedTuple):
@@ -76,6 +86,7 @@ class EventLog:
         self._expand = expand
         self._lasting_types = lasting
         self._lasting = service.prefix + b"event-lasting/"
+        self._strays = service.prefix + b"event-stray/"
 
     def append(self, *events: Happened) -> kvstore.Append:
         """Return the write of at most 1,000 events, for the transaction of their cause."""
@@ -87,18 +98,39 @@ class EventLog:
         txn.append(self.prefix, self.append((type_, subject, data)).value)
 
     def events_of(self, record: kvstore.Record) -> list[Event]:
-        """Return the events in a record of the log."""
-        at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
+        """Return the events in a record of the log. Only a stray record has none."""
+        if _is_stray(record):
+            return []
+        try:
+            at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
+            happened = [one for short in stored for one in self._expand(short)]
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # not JSON, or of another shape
+            log.error("a record of the log of events cannot be read", key=record.key.decode())
+            at_ms, happened, trace = 0, [(UNREADABLE_TYPE, "events", {})], ""
         place, source, time = _place(record).decode(), f"/{self.service}", timestamp(at_ms)
-        happened = (one for short in stored for one in self._expand(short))
         return [
             Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data, trace)
             for n, (type_, subject, data) in enumerate(happened)
         ]
 
     def last_of(self, newest: kvstore.RangeResult) -> Event | None:
-        """Return the last event in the result of the read `newest`, or None if the log is empty."""
-        return self.events_of(newest.records[0])[-1] if newest.records else None
+        """Return the last event in the result of the read `newest`, or None if there is none."""
+        events = self.events_of(newest.records[0]) if newest.records else []
+        return events[-1] if events else None
+
+    async def move_stray(self, store: kvstore.Client, records: Iterable[kvstore.Record]) -> bool:
+        """Move the first stray one of these records out of the log. Return whether there was one."""
+        stray = next(filter(_is_stray, records), None)
+        if stray is not None:
+            log.error("a stray record is moved out of the log of events", key=stray.key.decode(errors="replace"))
+            aside = kvstore.Put(self._strays + b"%d" % stray.mod_revision + stray.key[-100:], stray.value)
+            await store.txn([kvstore.unchanged(stray.key, stray.mod_revision)], [kvstore.Delete(stray.key), aside])
+        return stray is not None
+
+    async def swept(self, store: kvstore.Client) -> str:
+        """Return the id of the newest event that was deleted, or an empty text."""
+        record = await store.get(self._swept)
+        return record.value.decode() if record is not None else ""
 
     async def read(self, store: kvstore.Client, after: str, limit: int, types: Collection[str] = ()) -> Batch:
         """Return at most `limit` events whose sequence is greater than `after`. The work is bounded, so with a filter
@@ -106,15 +138,16 @@ class EventLog:
         return self._batch(await self._range(store, after, limit, types), after, limit, types)
 
     async def read_lasting_too(self, store: kvstore.Client, after: str, limit: int, types: Collection[str]) -> Batch:
-        """Return events as `read` does, but begin with the lasting ones that the sweep has put aside."""
+        """Return events as `read` does, but begin with the lasting ones that the sweep has put aside. Leave out
+        unreadable ones."""
         place = after.rpartition("-")[0].encode()
-        reads = [
-            kvstore.Range(prefix + place, kvstore.prefix_end(prefix), limit=_SCANNED_MAX)
-            for prefix in (self._lasting, self.prefix)
-        ]
-        old, new = (await store.txn(success=reads)).ranges
+        # Not one transaction: that is refused if the records are large, and a read of its own returns fewer.
+        new = await store.range(self.prefix + place, self.end, limit=_SCANNED_MAX)
+        end = kvstore.prefix_end(self._lasting)
+        old = await store.range(self._lasting + place, end, limit=_SCANNED_MAX, revision=new.revision)
         both = old if old.more else msgspec.structs.replace(new, records=(*old.records, *new.records))
-        return self._batch(both, after, limit, types)
+        batch = self._batch(both, after, limit, types)
+        return batch._replace(events=[event for event in batch.events if event.type != UNREADABLE_TYPE])
 
     async def has(self, store: kvstore.Client, event_id: str) -> bool:
         """Return whether the log has an event, or has put it aside."""
@@ -130,8 +163,7 @@ class EventLog:
         found = await self._range(store, after, limit, types)
         first = self.events_of(found.records[0]) if found.records else []
         if event_id and all(event.id != event_id for event in first):
-            record = await store.get(self._swept)
-            swept = record.value.decode() if record is not None else ""
+            swept = await self.swept(store)
             again = "Read the present state of what you follow, and begin again without a cursor"
             if after < sequence_of(swept):
                 raise Problem("cursor_expired", f"Events are kept for {KEPT_S // 86400} days. {again}")
@@ -144,7 +176,9 @@ class EventLog:
         self, store: kvstore.Client, after: str, limit: int, types: Collection[str]
     ) -> kvstore.RangeResult:
         start = self.prefix + after.rpartition("-")[0].encode()
-        return await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
+        found = await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
+        await self.move_stray(store, found.records)  # or a page that has only such records would never end
+        return found
 
     def _batch(self, found: kvstore.RangeResult, after: str, limit: int, types: Collection[str]) -> Batch:
         events: list[Event] = []
@@ -167,6 +201,8 @@ class EventLog:
             end, aside = b"", []
             for one in (await store.range(self.prefix, self.end, limit=_SCANNED_MAX)).records:
                 events = self.events_of(one)
+                if not events or events[-1].type == UNREADABLE_TYPE:
+                    continue  # it has no time, so it goes with the next one
                 if moment_ms(events[-1]) > now - KEPT_S * 1000:
                     break
                 swept, end = events[-1].id, kvstore.key_after(one.key)
@@ -182,6 +218,12 @@ class EventLog:
 
 def _place(record: kvstore.Record) -> bytes:
     return record.key.rpartition(b"/")[2]
+
+
+def _is_stray(record: kvstore.Record) -> bool:
+    """Return whether a key has another form than those of `Append`, or names a revision that had not come yet."""
+    match = _PLACE.fullmatch(record.key.split(b"/", 2)[2])
+    return match is None or int(match[1]) > record.mod_revision
 
 
 def moment_ms(event: Event) -> int:

@@ -58,6 +58,7 @@ class Progress(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `paused_until_ms`: nothing is sent before this time.
     - `failure`: why the last round has failed, or empty. `failures` counts such rounds in a row.
     - `given_up_to`: no event after this sequence was given up.
+    - `missed_to`: the id of the newest event that left the log before its turn had come, or empty.
     - `acknowledged`: the id of the last event that a configured subscriber has acknowledged, or empty.
     - `rewound_ms`: when it last asked for earlier events. `rewinds` counts such requests in a row.
     """
@@ -68,6 +69,7 @@ class Progress(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     failure: str = ""
     failures: int = 0
     given_up_to: str = ""
+    missed_to: str = ""
     acknowledged: str = ""
     rewound_ms: int = 0
     rewinds: int = 0

@@ -6,6 +6,7 @@
 2. The first held event of a subject is tried again after a pause that doubles, up to an hour.
 3. If it still fails after `RETRIES_S`, it is given up, and the next one of its subject has its turn.
 4. If a round has a backlog and delivers nothing, the next one waits `_PAUSE_S`. That bounds what a dead receiver costs.
+5. The sweep waits for nobody. If it has passed the cursor, the subscription shows that it has missed events.
 
 **A configured subscriber** (`round_in_order`) gets all events in the order of the log, and none is ever given up.
 1. Each request has the header `Webhook-After`: the id of the last event that the receiver has acknowledged.
@@ -173,6 +174,10 @@ class SubscriptionRound:
     async def run(self, log: EventLog, types: Collection[str]) -> Outcome:
         """Send the new events of these types, and the held ones that are due."""
         batch = await log.read(self._store, self._progress.cursor, _EVENTS_MAX, types)
+        swept = await log.swept(self._store)
+        if "" < self._progress.cursor < sequence_of(swept):  # an empty cursor asks for all that is left
+            self._counts["missed"] += 1
+            self._progress = replace(self._progress, missed_to=swept)
         due = await self._due_lines()
         new: dict[str, _Line] = {}
         for event in batch.events:
@@ -209,7 +214,7 @@ class SubscriptionRound:
         has_backlog = batch.has_more or 0 < retry_ms <= now
         progress = replace(
             self._progress,
-            cursor=cursor,
+            cursor=max(cursor, sequence_of(swept)),
             retry_ms=retry_ms,
             paused_until_ms=now + int(_PAUSE_S * 1000) if is_down and has_backlog else 0,
             failure=self._failure or (self._progress.failure if retry_ms else ""),

@@ -3,7 +3,7 @@
 - **Internal addresses.** An admin must not reach the store or the cloud's metadata through a subscription. So the
   address is checked when the socket is made. That is after DNS and after each spelling of an address is understood.
 - **Slow receivers** get `TIMEOUT_S` for everything. Their names are looked up in threads that nothing else needs.
-- **Endless answers.** The body of an answer is never read.
+- **Endless answers.** The body of an answer is never read, and a connection ends after `_ANSWER_BYTES_MAX`.
 - **Redirects** are failures. No cookie is kept, and no proxy is used.
 """
 
@@ -15,11 +15,13 @@ import socket
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Any, Final, NamedTuple
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
 from services.shared.events.envelope import CONTENT_TYPE, Event
@@ -28,6 +30,7 @@ from services.shared.store.records import encode
 from services.shared.web import tracing
 
 TIMEOUT_S: Final = 10.0  # a receiver should store the event and answer, and do its work afterwards
+_ANSWER_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of an answer
 _LOOKUPS_MAX: Final = 32  # aiohttp looks up each name once at a time, and there are fewer subscriptions than this
 
 Networks = Sequence[IPv4Network | IPv6Network]
@@ -101,6 +104,24 @@ class _Resolver(AbstractResolver):
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
+class _BoundedAnswers(ResponseHandler):
+    """Ends a connection whose receiver sends too much for one request. aiohttp alone parses any number of interim
+    answers (1xx), and keeps all answers that arrive while the connection is idle."""
+
+    _bytes_left = _ANSWER_BYTES_MAX
+
+    def set_response_params(self, **params: Any) -> None:
+        self._bytes_left = _ANSWER_BYTES_MAX  # a request begins
+        super().set_response_params(**params)
+
+    def data_received(self, data: bytes) -> None:
+        taken = data[: self._bytes_left]
+        self._bytes_left -= len(taken)
+        super().data_received(taken)
+        if len(taken) < len(data):
+            self.abort()
+
+
 @contextlib.asynccontextmanager
 async def webhook_session(allowed: Networks) -> AsyncIterator[aiohttp.ClientSession]:
     """Open an HTTP client that connects only to public addresses, and to the networks `allowed`."""
@@ -118,6 +139,8 @@ async def webhook_session(allowed: Networks) -> AsyncIterator[aiohttp.ClientSess
     resolver = _Resolver()
     # The callers limit the connections of each receiver. A common limit would let a slow one hold up the others.
     connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0)
+    # aiohttp has no option for this.
+    connector._factory = partial[ResponseHandler](_BoundedAnswers, loop=asyncio.get_running_loop())
     try:
         async with aiohttp.ClientSession(
             connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False

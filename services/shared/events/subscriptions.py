@@ -93,7 +93,8 @@ class ReplayInput(RequestBody, frozen=True):
 class SubscriptionBody(Struct, frozen=True):
     """A subscription. `lag_s` is the age of the oldest event that its `url` still has to get, or 0. If events wait for
     a retry, `failure` says why the last attempt failed: `http_` and a status, `timeout`, `tls`, `unreachable` or
-    `internal_address`."""
+    `internal_address`. If the receiver was so far behind that events left the log before they were sent, `missed_to`
+    is the id of the newest of them."""
 
     id: int
     name: str
@@ -102,6 +103,7 @@ class SubscriptionBody(Struct, frozen=True):
     created_at: Timestamp
     lag_s: int
     failure: str | None
+    missed_to: str | None
 
 
 class SubscriptionSecretsBody(Struct, frozen=True):
@@ -307,7 +309,8 @@ class Subscriptions:
         self, stored: Subscription, progress: Progress, changed: Subscription | None = None
     ) -> SubscriptionBody:
         lag_s = int(await self._delivery.lag_s(str(stored.id))) if stored.url else 0
-        return body_of(SubscriptionBody, changed or stored, lag_s=lag_s, failure=progress.failure or None)
+        failure, missed_to = progress.failure or None, progress.missed_to or None
+        return body_of(SubscriptionBody, changed or stored, lag_s=lag_s, failure=failure, missed_to=missed_to)
 
     async def _put(self, subscription: Subscription) -> kvstore.Put:
         key = SubscriberKeys(self._service, subscription.id).subscription

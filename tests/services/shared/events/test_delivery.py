@@ -21,9 +21,12 @@ from services.shared.events import delivery, rounds, sending
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
 from services.shared.events.log import KEPT_S
+from services.shared.events.records import Progress, SubscriberKeys
 from services.shared.events.rounds import RETRIES_S, Subscriber
-from services.shared.events.sending import is_allowed, send, webhook_session, why_refused
+from services.shared.events.sending import EVERYWHERE, is_allowed, send, webhook_session, why_refused
 from services.shared.events.signatures import new_secret
+from services.shared.store.owners import Service
+from services.shared.store.records import encode
 from services.shared.web.app import METRICS
 from tests.cluster import harness
 from tests.patience import PATIENCE_S, until
@@ -192,6 +195,94 @@ async def test_answers_that_are_endless_slow_or_redirects(receiver: Receiver, mo
             url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
             assert (await send(session, url, [new_secret()], EVENT, {})).failure == "timeout"
         assert (await send(session, url, [new_secret()], EVENT, {})).failure in ("unreachable", "timeout")
+
+
+@pytest.mark.parametrize(("status", "failure"), [(102, "unreachable"), (204, "")])
+async def test_a_flood_of_answers_ends_its_connection(status: int, failure: str) -> None:
+    is_cut_off = asyncio.Event()
+
+    async def flood(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answer = b"HTTP/1.1 %d X\r\n\r\n" % status
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            await reader.readuntil(b"}}")
+            writer.write(answer)
+            if not failure:
+                await asyncio.wait([sent])  # the connection is idle now
+            writer.write(answer * 5000)
+            await reader.read()
+        is_cut_off.set()
+
+    async with await asyncio.start_server(flood, "127.0.0.1") as server, webhook_session(EVERYWHERE) as session:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        sent = asyncio.ensure_future(send(session, url, [new_secret()], EVENT, {}))
+        assert (await sent).failure == failure
+        await asyncio.wait_for(is_cut_off.wait(), 10)  # an idle connection would end after 15 seconds anyway
+
+
+async def test_a_subscription_shows_that_the_sweep_has_passed_it(publisher: Publisher, receiver: Receiver) -> None:
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    key = SubscriberKeys(Service.ORDERS, number).progress
+    store, now = publisher.shop.store, publisher.clock.now_ms()
+    cursor = await publisher.delivery.cursor(str(number))
+    await store.put(key, encode(Progress(cursor, paused_until_ms=now + KEPT_S * 1000 + 7_200_000)))
+    await publisher.emit((1, 1))
+    [missed] = (await EVENT_LOG.read(store, "", 9)).events
+    publisher.clock.ahead_s = KEPT_S + 3600
+    await publisher.delivery.sweep()
+    await publisher.emit((1, 2))
+    publisher.clock.ahead_s += 3600
+    await publisher.settled(number)
+    assert (receiver.got, (await publisher.did("GET", f"/{number}"))["missed_to"]) == ([2], missed.id)
+    metric = publisher.shop.orders.app[METRICS].registry.get_sample_value
+    await until(lambda: metric("webhooks_total", {"subscriber": str(number), "outcome": "missed"}) == 1)
+
+
+async def test_damaged_and_stray_records_stop_nothing(publisher: Publisher, receiver: Receiver) -> None:
+    types: list[str] = []
+
+    async def note(_: web.BaseRequest, event: Any) -> web.StreamResponse:
+        types.append(event["type"])
+        return web.Response()
+
+    receiver.answering, store = note, publisher.shop.store
+    number = (await publisher.subscribe(url=receiver.url, types=["order.*"]))["id"]
+    for value in (b"\xff", b"[1,[]]", b'[1,[["order.placed","",{}]]]', b'[-1,[["order.expired","",{}]]]'):
+        await store.txn(success=[kvstore.Append(EVENT_LOG.prefix, value)])
+    strays = (b"0", b"00", b"note", b"0999999999999999999-0000")
+    for name in strays:
+        await store.put(EVENT_LOG.prefix + name, EVENT_LOG.append(("order.expired", "orders/1", {})).value)
+    for n in range(2):
+        await publisher.emit((1, n))
+        await until(lambda n=n: len(types) == 5 + n)  # type: ignore[misc]
+    assert sorted(types) == ["event.unreadable"] * 4 + ["order.confirmed"] * 2
+    await publisher.settled(number)
+    await publisher.delivery.sweep()
+    for _ in strays:  # a read moves one
+        await EVENT_LOG.read(store, "", 1)
+    assert [event.type for event in (await EVENT_LOG.read(store, "", 1)).events] == ["event.unreadable"]
+    assert len((await store.range(prefix=b"orders/event-stray/")).records) == len(strays)
+    await EVENT_LOG.sweep(store, publisher.clock.now_ms() + 2 * KEPT_S * 1000)
+    assert not (await store.range(prefix=EVENT_LOG.prefix)).records
+
+
+async def test_a_backlog_of_large_records_can_be_read_for_a_configured_subscriber(store: kvstore.Client) -> None:
+    for _ in range(4):  # 500 records that end 20 sessions each are as large
+        await store.txn(success=[EVENT_LOG.append(("a.b", "things/1", {"n": "x" * 300_000}))])
+    first = await EVENT_LOG.read_lasting_too(store, "", 9, ())
+    rest = await EVENT_LOG.read_lasting_too(store, first.events[-1].sequence, 9, ())
+    assert len(first.events) + len(rest.events) == 4
+
+
+async def test_three_processes_send_each_event_once_and_in_order(publisher: Publisher, receiver: Receiver) -> None:
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    one, other = (Delivery(publisher.shop.store, EVENT_LOG, (), EVERYWHERE) for _ in range(2))
+    async with running(one), running(other):
+        for n in range(30):
+            await publisher.emit((n % 3, n))
+            if n % 5 == 4:
+                await publisher.settled(number)
+    for subject in range(3):
+        assert [n for n in receiver.got if n % 3 == subject] == list(range(subject, 30, 3))
 
 
 async def test_no_spelling_of_an_internal_address_is_reached(

@@ -10,10 +10,13 @@ import aiohttp
 import pytest
 from aiohttp import ClientResponse
 
+import kvstore
 from examples import takings
+from kvstore.cli.main import run
 from services.orders.order.public_events import EVENT_LOG
 from services.shared.events import api, subscriptions
 from services.shared.events.log import KEPT_S
+from services.shared.problems import Problem
 from services.shared.web import streams
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import problem
@@ -75,6 +78,29 @@ async def test_a_cursor_that_is_too_old_or_lost_in_a_restore_is_refused(publishe
     refused = await ask(publisher, token, "/stream", **{"Last-Event-ID": found["next_cursor"]})
     await problem(refused, 410, "cursor_unknown")
     await problem(await ask(publisher, token, "/stream", **{"Last-Event-ID": "7"}), 400, "malformed_request")
+
+
+async def test_cursors_after_two_real_restores_of_one_backup(tmp_path: Path) -> None:
+    async def emit(store: kvstore.Client, n: int) -> str:
+        result = await store.txn(success=[EVENT_LOG.append(("a.b", "things/1", {"n": n})), EVENT_LOG.newest])
+        last = EVENT_LOG.last_of(result.ranges[0])
+        assert last is not None
+        return last.id
+
+    async with embedded_store(tmp_path / "first") as store:
+        kept = await emit(store, 0)
+        await store.backup(tmp_path / "backup")
+        lost = await emit(store, 1)
+    for n in (2, 3):
+        arguments = ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / str(n))]
+        assert await asyncio.to_thread(run, arguments) == 0
+        async with embedded_store(tmp_path / str(n)) as store:
+            new = await emit(store, n)
+            assert [event.data["n"] for event in (await EVENT_LOG.resume(store, kept, 9)).events] == [n]
+            with pytest.raises(Problem) as refusal:
+                await EVENT_LOG.resume(store, lost, 9)
+            assert refusal.value.code == "cursor_unknown"
+            lost = new
 
 
 async def test_a_stream_resumes_and_ends_with_its_subscription(
