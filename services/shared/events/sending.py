@@ -139,8 +139,8 @@ async def webhook_session(allowed: Networks) -> AsyncIterator[aiohttp.ClientSess
     resolver = _Resolver()
     # The callers limit the connections of each receiver. A common limit would let a slow one hold up the others.
     connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0)
-    # aiohttp has no option for this.
-    connector._factory = partial[ResponseHandler](_BoundedAnswers, loop=asyncio.get_running_loop())
+    protocol: type[ResponseHandler] = _BoundedAnswers
+    connector._factory = partial(protocol, loop=asyncio.get_running_loop())  # aiohttp has no option for this
     try:
         async with aiohttp.ClientSession(
             connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False
