@@ -31,7 +31,7 @@ from services.tools.shoppers.tally import Tally
 from tests.campaign import together
 
 LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes processor time from the shop
-_PAUSE_S: Final = 1.0
+_PAUSE_S: Final = 3.0  # at most, between two visits
 _USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that each end gets an answer
 _ORDERS_PATIENCE_S: Final = 2.0
 _POLL_S: Final = 0.25
