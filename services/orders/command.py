@@ -23,6 +23,7 @@ from services.shared.command_line import (
 )
 from services.shared.options import print_done
 from services.shared.store.owners import Service
+from services.shared.web.serve import check_service_url
 
 
 def provider_options(command: F) -> F:
@@ -103,6 +104,8 @@ def main(
     from services.orders.payments.loading import load_provider
     from services.shared.events.signatures import users_secrets
 
+    if users_url:
+        check_service_url("--users-url", users_url, options["insecure"])
     limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
     settings = Settings(
         users_url=users_url,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Callable
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -27,7 +26,7 @@ from services.shared.web.app import plain_app
 from services.shared.web.connections import outgoing
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
-from services.shared.web.serve import CannotServe
+from services.shared.web.serve import CannotServe, check_service_url
 
 _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
 _PARTS = (
@@ -50,9 +49,8 @@ def checked_site(
 ) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
-    for option, url in (("--users-url", users_url), ("--orders-url", orders_url), ("--public-url", public_url)):
-        if not re.fullmatch(r"https?://[^/?#@\s]+/?", url) and (url or option != "--public-url"):
-            raise CannotServe("startup_failed", f"{option} must be like https://shop.example.com, without a path")
+    if public_url:
+        check_service_url("--public-url", public_url, insecure=True)
     try:
         zone = ZoneInfo(time_zone) if time_zone else None
     except (ZoneInfoNotFoundError, ValueError, OSError):

@@ -14,7 +14,7 @@ from services.shared.command_line import (
     serving_options,
     users_endpoints_option,
 )
-from services.shared.web.serve import is_loopback
+from services.shared.web.serve import check_service_url, is_loopback
 
 
 @click.command(cls=Command)
@@ -57,6 +57,8 @@ def main(
     from services.pages.app import checked_site, create_app
     from services.pages.cluster.demo_controls import DemoControls
 
+    check_service_url("--users-url", users_url, options["insecure"])
+    check_service_url("--orders-url", orders_url, options["insecure"])
     site = checked_site(users_url, orders_url, name, public_url, time_zone, users_endpoints, is_demo=bool(demo_dir))
     if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")

@@ -16,7 +16,8 @@ Anybody can register with another person's email. So a stranger can let the shop
 that harmless:
 - A mail has nothing that a user has written: see `Mail`.
 - Each mailbox gets only some. Requests for further tokens are refused (`MAIL_ACCOUNT`). Further notices are dropped
-  (`MAIL_NOTICE`), because the change that they tell of has happened already.
+  (`MAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
+  dropped: no stranger can cause them, and a thief must not be able to hide them behind others.
 """
 
 from __future__ import annotations
@@ -165,7 +166,7 @@ class Mailing:
 
     async def _may_send(self, mail: Mail) -> bool:
         """Count a notice, and return whether the mailbox may still get it."""
-        if mail.kind in (RESET, CONFIRM_EMAIL):
+        if mail.kind in (RESET, CONFIRM_EMAIL, NOTICE_FACTOR, NOTICE_CODES):
             return True
         try:
             counter = AttemptCounter(MAIL_NOTICE, await account_name(self._store, mailbox_of(mail.to)))

@@ -19,6 +19,7 @@ import os
 import re
 import secrets
 import threading
+import unicodedata
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
@@ -61,7 +62,10 @@ def check_length(password: str) -> None:
 
 def is_weak(password: str, email: str) -> bool:
     """Return whether a password is easy to guess, for somebody who knows the email."""
-    email, beginning = email.lower(), password[:_ESTIMATED_CHARS_MAX]
+    email, password = email.lower(), unicodedata.normalize("NFKC", password)  # zxcvbn knows no full-width letters
+    # If the password repeats a word, cut it between two of them. The rest of a word would count as a new one.
+    period = (password * 2).find(password, 1)
+    beginning = password[: _ESTIMATED_CHARS_MAX // period * period or _ESTIMATED_CHARS_MAX]
     own = [text[:_ESTIMATED_CHARS_MAX] for text in (email, email.partition("@")[0], *re.findall(r"\w+", email))]
     with _ESTIMATING:
         return bool(zxcvbn(beginning, own)["guesses"] < GUESSES_MIN)

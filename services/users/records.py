@@ -86,13 +86,15 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
 
 class SecondFactor(Struct, frozen=True, tag_field="v", tag=1):
     """The secret of an authenticator app, and the hashes of unused recovery codes. `session_id` is the session that
-    began the enrolment. `used_step` is the time step of the newest code that was accepted."""
+    began the enrolment. `used_step` is the time step of the newest code that was accepted. `wrong_codes` counts the
+    attempts since the last right code."""
 
     secret: Personal[str]
     recovery_hashes: Personal[tuple[str, ...]]
     created_ms: int
     session_id: str
     used_step: int = 0
+    wrong_codes: int = 0
 
 
 class StoredUser(Struct, frozen=True):

@@ -9,8 +9,10 @@ Rules
    second factor has begun with a code.
 4. No code is accepted twice, and none that is older than an accepted one.
 5. Guesses are throttled for the account, from all addresses together. Only somebody who knows the password can guess,
-   so a stranger cannot lock the owner out. When the pauses begin, the owner gets a mail.
+   so a stranger cannot lock the owner out. For every `WARN_EVERY` wrong codes in a row, the owner gets a mail,
+   however slowly they come.
 6. Only another admin or the operator can reset it. It is also removed when the account becomes a customer's.
+7. Recovery codes from a backup are refused, because they may have been used since.
 
 Customers have none. Otherwise a stranger could register with somebody's email, enrol, and lock that person out.
 """
@@ -33,11 +35,11 @@ from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import write
+from services.shared.store.records import record_of, write
 from services.shared.web.tokens import Caller, Role
 from services.users.audit_log import Action
 from services.users.credentials import Credentials, read_user, write_user, wrong_password
-from services.users.mail_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_mail, mail_job
+from services.users.mail_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_mail
 from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
 from services.users.sessions import Granted, Sessions, check_session
 from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
@@ -45,6 +47,7 @@ from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
 STEP_S: Final = 30  # authenticator apps show a new code this often
 RECOVERY_CODES: Final = 10
 ENROLS_WITHIN_S: Final = 1800  # time enough to install an app
+WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more than anybody mistypes
 _RECOVERY_BYTES: Final = 10  # 80 bits, so a fast hash is enough
 
 
@@ -90,22 +93,21 @@ class SecondFactors:
                 return False
             left = tuple(one for one in factor.recovery_hashes if not hmac.compare_digest(one, secret_hash(given)))
             if step := self._step_of(factor, given):
-                factor = replace(factor, used_step=step)
+                factor = replace(factor, used_step=step, wrong_codes=0)
             elif left != factor.recovery_hashes:
-                factor = replace(factor, recovery_hashes=left)
+                factor = replace(factor, recovery_hashes=left, wrong_codes=0)
                 write(txn, await self._audit.puts(Action.RECOVERY_CODE_USED, origin, user.id, {"left": str(len(left))}))
             else:
-                return False
+                factor = replace(factor, wrong_codes=factor.wrong_codes + 1)
+                write(txn, await self._audit.puts(Action.CODE_WRONG, origin, user.id, actor=NOBODY))
+                if factor.wrong_codes % WARN_EVERY == 0:
+                    ask_for_mail(txn, NOTICE_CODES, user.id)
             await self._write(txn, second_factor_key(user.id), factor, user.id)
-            return True
+            return factor.wrong_codes == 0
 
-        if await self._store.run_transaction(body):
-            await self._throttle.undo(raised)
-            return
-        notice = [mail_job(NOTICE_CODES, user.id)] if raised[0].attempts.level > SECOND_FACTOR.free else []
-        entry = await self._audit.puts(Action.CODE_WRONG, origin, user.id, actor=NOBODY)
-        await self._store.txn(success=[*entry, *notice])
-        raise _wrong_code()
+        if not await self._store.run_transaction(body):
+            raise _wrong_code()
+        await self._throttle.undo(raised)
 
     async def begin(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
         """Make a new secret and recovery codes, which `confirm` turns on. Raises `Problem`: `forbidden`,
@@ -176,10 +178,13 @@ class SecondFactors:
         return max(right, default=0)
 
     async def _read(self, txn: kvstore.Transaction, key: bytes) -> SecondFactor | None:
-        record = await txn.get(key)
+        found = await txn.range(key)
+        record = record_of(found)
         if record is None:
             return None
         factor = await personal_data(self._store, Service.USERS).decode(SecondFactor, record.value)
+        if found.is_from_backup(record):
+            factor = replace(factor, recovery_hashes=())
         return factor if factor.secret else None  # it is blank if the account was erased a moment ago
 
     async def _write(self, txn: kvstore.Transaction, key: bytes, factor: SecondFactor, user_id: int) -> None:

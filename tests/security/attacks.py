@@ -142,9 +142,14 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "staff-password": (
         "services/users/test_second_factor.py::test_a_password_alone_gives_no_rights_of_staff",
         "services/users/test_second_factor.py::test_guesses_of_codes_are_throttled_from_all_addresses",
+        "services/users/test_second_factor.py::test_slow_guesses_are_reported_though_the_mailbox_gets_no_more_notices",
+        "services/users/test_second_factor.py::test_a_stranger_cannot_hide_an_enrolment",
         "services/users/test_second_factor.py::test_another_phone_needs_a_code_of_the_old_one",
     ),
-    "seen-code": ("services/users/test_second_factor.py::test_no_code_is_accepted_twice",),
+    "seen-code": (
+        "services/users/test_second_factor.py::test_no_code_is_accepted_twice",
+        "services/users/test_second_factor.py::test_a_restore_brings_no_used_recovery_code_back",
+    ),
     "staff-mailbox": ("services/users/test_second_factor.py::test_the_mailbox_does_not_get_around_the_second_factor",),
     "admin-session": (
         "services/users/test_second_factor.py::test_a_stolen_session_of_an_admin_changes_no_role",

@@ -140,9 +140,17 @@ async def test_workers_end_with_their_supervisor(tmp_path: Path) -> None:
         await until(none_left, PATIENCE_S, "no worker")
 
 
-@pytest.mark.parametrize("service", ["users", "orders"])
-async def test_a_public_address_needs_insecure(service: str) -> None:
-    code, output = await command(service, "--host", "0.0.0.0", "--port", "0")
+@pytest.mark.parametrize(
+    ("service", "option"),
+    [
+        ("users", "--host=0.0.0.0"),
+        ("orders", "--host=0.0.0.0"),
+        ("orders", "--users-url=http://users.example"),
+        ("pages", "--users-url=http://10.0.0.7:8001"),
+    ],
+)
+async def test_a_public_address_needs_insecure(service: str, option: str) -> None:
+    code, output = await command(service, option, "--port", "0")
     assert code == 1
     assert "[address_not_loopback]" in output
     assert "--insecure" in output

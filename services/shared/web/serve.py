@@ -20,6 +20,7 @@ import gc
 import ipaddress
 import os
 import pkgutil
+import re
 import signal
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -122,6 +123,17 @@ def check_host(host: str, insecure: bool) -> None:
             f"other machines can reach {host}, and their requests would not be encrypted: use 127.0.0.1 behind a proxy "
             "with TLS, or give the services users and orders a --certificate, or pass --insecure",
         )
+
+
+def check_service_url(option: str, url: str, insecure: bool) -> None:
+    """Check the address of another service. An attacker on the way to it would get tokens. So between machines it
+    has to be https, unless `insecure` is true. Raises `CannotServe`."""
+    parts = re.fullmatch(r"(https?)://(?:\[([^]]+)\]|([^/?#@:\s]+))(?::[0-9]+)?/?", url)
+    if parts is None:
+        raise CannotServe("startup_failed", f"{option} must be like https://shop.example.com, without a path")
+    if parts[1] == "http" and not insecure and not is_loopback(parts[2] or parts[3]):
+        advice = "use https, or pass --insecure if nobody else can reach that network"
+        raise CannotServe("address_not_loopback", f"{option} leads to another machine without encryption: {advice}")
 
 
 def is_loopback(host: str) -> bool:

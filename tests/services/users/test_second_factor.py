@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pyotp
@@ -12,12 +14,16 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
+from kvstore.cli.main import run
+from services.shared.problems import Problem
 from services.shared.web.tokens import Role
+from services.users.emails import mailbox_of
 from services.users.second_factor import ENROLS_WITHIN_S, STEP_S
 from services.users.service import reset_second_factor
 from services.users.sessions import STAFF_LIFE_S
-from services.users.throttle import SECOND_FACTOR
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from services.users.throttle import MAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
+from tests.services.helpers.shop import PASSWORD, Person, Shop, compare_erased, problem
+from tests.stores import embedded_store
 
 FACTOR = "/v1/users/me/second-factor"
 NEW_PASSWORD = "five red green bicycles"
@@ -74,6 +80,14 @@ async def actions(shop: Shop, who: Person) -> list[str]:
     return [entry["action"] for entry in page["data"]]
 
 
+async def use_up_notices(shop: Shop, who: Person) -> None:
+    """Do what a stranger can do with an account of their own, whose email leads to the same mailbox."""
+    counter = AttemptCounter(MAIL_NOTICE, await account_name(shop.users_store, mailbox_of(who.email)))
+    with suppress(Problem):
+        for _ in range(MAIL_NOTICE.free + 1):
+            await Throttle(shop.users_store, shop.clock.now_ms).count_attempt("mail_throttled", [counter])
+
+
 async def test_a_password_alone_gives_no_rights_of_staff(shop: Shop) -> None:
     root = await shop.register(Role.ADMIN)
     first = await ok(await sign_in(shop, root))
@@ -127,6 +141,38 @@ async def test_guesses_of_codes_are_throttled_from_all_addresses(shop: Shop) -> 
     await shop.outbox.next("wrong-codes")
     shop.clock.ahead_s += SECOND_FACTOR.pause_s
     await ok(await guess(99, code(shop, sam.secret)))
+
+
+async def test_slow_guesses_are_reported_though_the_mailbox_gets_no_more_notices(shop: Shop) -> None:
+    sam = await enrolled(shop)
+    await shop.outbox.next("second-factor-changed")
+    for _ in range(SECOND_FACTOR.free + 1):
+        shop.clock.ahead_s += SECOND_FACTOR.leak_s  # the throttle never notices
+        await use_up_notices(shop, sam.person)
+        await problem(await sign_in(shop, sam.person, "a guess"), 403, "wrong_code")
+    await shop.outbox.next("wrong-codes")
+
+
+async def test_a_stranger_cannot_hide_an_enrolment(shop: Shop) -> None:
+    sam = await shop.register(Role.STAFF)
+    await use_up_notices(shop, sam)
+    await ok(await confirm(shop, sam, code(shop, (await ok(await begin(shop, sam)))["secret"])))
+    await shop.outbox.next("second-factor-changed")
+
+
+async def test_a_restore_brings_no_used_recovery_code_back(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "old") as store, Shop(store, demands_second_factor=True) as shop:
+        sam = await enrolled(shop)
+        await store.backup(tmp_path / "backup")
+        await ok(await sign_in(shop, sam.person, sam.recovery_codes[0]))
+        await compare_erased(store, tmp_path / "erased")
+    assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
+    async with embedded_store(tmp_path / "new") as store, Shop(store, demands_second_factor=True) as shop:
+        await compare_erased(store, tmp_path / "erased")
+        await problem(await sign_in(shop, sam.person, sam.recovery_codes[0]), 403, "wrong_code")
+        session = await ok(await sign_in(shop, sam.person, code(shop, sam.secret, 1)))
+        status = await ok(await shop.users.get(FACTOR, headers=holder("", session).at_users))
+        assert status["recovery_codes_left"] == 0
 
 
 async def test_the_mailbox_does_not_get_around_the_second_factor(shop: Shop) -> None:

@@ -128,7 +128,17 @@ async def test_bad_registrations(shop: Shop, change: dict[str, Any], pointer: st
 
 
 @pytest.mark.parametrize(
-    "password", ["Password1!", "P@ssw0rd2024", "Summer2024!", "qwertyuiop", "a" * 128, "Ada@example.com1"]
+    "password",
+    [
+        "Password1!",
+        "P@ssw0rd2024",
+        "Summer2024!",
+        "qwertyuiop",
+        "a" * 128,
+        "Ada@example.com1",
+        "iloveyou1" * 5,
+        "Ｐａｓｓｗｏｒｄ１！",
+    ],
 )
 async def test_common_passwords_are_refused(shop: Shop, password: str) -> None:
     answer = await shop.users.post("/v1/users", json={**ADA, "password": password})
