@@ -141,13 +141,14 @@ def _parts(items: Iterator[T], cost_us: int, count: Callable[[int], None]) -> It
 
 
 def _sorted(items: list[Any], key: Callable[[Any], Any] | None, reverse: bool, count: Callable[[int], None]) -> list[T]:
+    if len(items) <= _SORTED_AT_ONCE:
+        count(len(items) // 2)
+        return sorted(items, key=key, reverse=reverse)
     runs = []
     for at in range(0, len(items), _SORTED_AT_ONCE):
         run = items[at : at + _SORTED_AT_ONCE]
         count(len(run) // 2)
         runs.append(sorted(run, key=key, reverse=reverse))
-    if len(runs) == 1:
-        return runs[0]
     return list(chain.from_iterable(_parts(iter(merge(*runs, key=key, reverse=reverse)), 2, count)))
 
 

@@ -71,6 +71,8 @@ ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
 # time, if many watches match, or if the records before have to be found. A larger revision is read from history.
 SLICE_CHANGES = 512
 SLICE_S = 0.002
+# With more watches, one of them matches most entries. To search this many keys takes about 2 ms.
+_FEW_WATCHES, _FEW_KEYS = 32, 4096
 # The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
 _WATCH_US, _SENT_BYTES_PER_US = 50, 512
 # How often a connection is told the position of its watches. So a watch whose keys never change can resume from a
@@ -513,13 +515,20 @@ class WatchHub:
         first = self._revision + 1
         if revision < first:
             return
-        if self._count:
+        if self._count and self._may_match(first):
+            revision = machine.revision  # more may have been applied during a pause
             changes = machine.fresh_changes(first, SLICE_CHANGES)
             if not changes:  # a snapshot was installed, very much was applied at once, or revisions were skipped
                 self._all_fall_behind(first, revision)
             else:
                 self._deliver(changes, _State.LIVE, 0)
         self._revision = revision
+
+    def _may_match(self, first: int) -> bool:
+        """Return False if surely no watch matches a change from revision `first` on. To find that out costs far less
+        than to go through the changes. So a few watches on quiet keys do not make other writes dearer."""
+        keys = self._machine().fresh_keys(first, _FEW_KEYS) if self._count <= _FEW_WATCHES else None
+        return not keys or next(self._index.matching_any(keys), None) is not None
 
     def _all_fall_behind(self, first: int, newest: int) -> None:
         """Let the live watches read the revisions from `first` to `newest` from history."""

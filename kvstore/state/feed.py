@@ -142,6 +142,20 @@ class Feed:
         batches = [batch for batch in self._fresh if batch.last_revision >= first]  # more may come during a pause
         return [part for batch in batches for part in _parts(batch, first, most)]
 
+    def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
+        """Return the keys that have changed from revision `first` on, and perhaps some more. Returns None if there are
+        more than `most`, or if memory does not have them any more."""
+        if not self._fresh or self._fresh[0].first_revision > first:
+            return None
+        keys: list[bytes] = []
+        for batch in reversed(self._fresh):
+            if batch.last_revision < first:
+                break
+            if len(keys) + len(batch.changes) > most:
+                return None
+            keys += batch.changes
+        return keys
+
     def read(self, place: Place) -> Generator[Changed, None, None]:
         """Yield every change from `place` on. Its revision must not be compacted. Each step may raise `StorageFailed`.
 

@@ -574,6 +574,10 @@ class Machine:
         """
         return self._feed.fresh(first, most)
 
+    def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
+        """Return what `Feed.fresh_keys` returns."""
+        return self._feed.fresh_keys(first, most)
+
     def read_changes(self, place: Place) -> Iterator[Changed]:
         """Yield every change from `place` on, in order. Its revision must be above `compacted_revision`. Each step may
         raise `StorageFailed`. The changes end early if the machine is restored or closed."""

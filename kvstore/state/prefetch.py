@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.protocol.model import Add, Delete, Mutation, Put, Range, Read, RunCommands, Txn
+from kvstore.protocol.model import Add, Append, Delete, Mutation, Put, Range, Read, RunCommands, Txn
 
 # Reading this many keys takes about 15 ms, without a pause. Further keys are read when they are needed.
 _KEYS_MAX = 4096
@@ -34,7 +34,7 @@ def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
             for operation in request.success:  # type: ignore[union-attr]
                 if type(operation) is Put or type(operation) is Add:
                     keys.append(operation.key)
-                else:
+                elif type(operation) is not Append:  # its key is not known yet
                     _add(keys, operation)
         elif kind is RunCommands:
             root = request.root  # type: ignore[union-attr]
