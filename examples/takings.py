@@ -73,4 +73,6 @@ async def main(orders_url: str, port: int) -> None:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) != 3 or not sys.argv[2].isdecimal() or not os.environ.get("EVENTS_TOKEN"):
+        sys.exit(__doc__)
     asyncio.run(main(sys.argv[1], int(sys.argv[2])))

@@ -71,8 +71,10 @@ def why_refused(url: str, allowed: Networks) -> str:
         host.encode("idna")
     except ValueError:
         return "This is not a URL"
-    if not host or parsed.scheme not in (("https", "http") if allowed else ("https",)):
+    if not host or parsed.scheme not in ("https", "http"):
         return "The URL must begin with https:// and a host"
+    if parsed.scheme == "http" and not allowed:
+        return "The URL must begin with https://. For http, the operator has to allow a network with --webhook-network"
     if parsed.raw_user is not None or parsed.raw_password is not None or parsed.raw_fragment:
         return "The URL must not have a user, a password or a fragment"
     address: IPv4Address | IPv6Address | None = IPv4Address("127.0.0.1") if host == "localhost" else None

@@ -27,9 +27,9 @@ _PROBLEM: Final = "application/problem+json"
 # The introduction of the page at /docs, for people who have read nothing else.
 _ABOUT: Final = """
 
-**Sign in.** `POST /v1/sessions` of the user service gives you an access token, which is valid for ten minutes, and a
-refresh token. Send the access token as `Authorization: Bearer …`. To use it on this page, press *Authorize* and paste
-it.
+**Sign in.** `POST /v1/sessions` of the user service gives you two tokens for ten minutes, and a refresh token. The
+`account_token` is for the user service, and the `access_token` is for all others. Send the token as
+`Authorization: Bearer …`. To use it on this page, press *Authorize* and paste it.
 
 **Errors** are `application/problem+json` (RFC 9457). `code` is for programs, and never changes. `detail` is for people.
 `errors` names the wrong fields of the body or the query. If `retryable` is true, the same request may succeed later.

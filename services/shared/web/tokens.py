@@ -145,7 +145,9 @@ class Tokens:
     async def _verify(self, token: str) -> Caller:
         header = _header_of(token.partition(".")[0])
         kid = header.get("kid")
-        key = await self._keys.find(kid) if isinstance(kid, str) else None
+        if not isinstance(kid, str):
+            raise _refuse("invalid_token", "This is not a token of the user service. Sign in to get one")
+        key = await self._keys.find(kid)
         if key is None:
             raise _refuse("invalid_token", "The key that signed this token is not in use")
         try:
