@@ -68,8 +68,9 @@ $(VENV)/installed-to-audit: $(VENV)/installed-to-test
 
 comma := ,
 
+# `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
 run: $(VENV)/installed-to-run
-	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m services.tools.demo --stores $(or $(STORES),1)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m services.tools.demo --stores $(or $(STORES),1)
 
 lint: $(VENV)/installed-to-test
 	@echo "ruff check"
