@@ -108,6 +108,7 @@ class ShopChaos(Campaign[Options]):
         super().__init__(options, out)
         self.figures = Statistics()
         self.simulation: Simulation | None = None
+        self._kills_min = int(KILLS_PER_MINUTE * options.minutes)
         self._lanes = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
 
     @property
@@ -183,12 +184,16 @@ class ShopChaos(Campaign[Options]):
     async def _kills(
         self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
     ) -> None:
-        """Carry out the kills of one lane until the time is up. At the end all processes run again. Raises
-        Violation."""
+        """Carry out the kills of one lane until the time is up. On a busy machine restarts are slow, so go on until there
+        were enough. At the end all processes run again. Raises Violation."""
+
+        def left_s() -> float:
+            return lasts_s - self.now() if self.processes_killed >= self._kills_min else math.inf
+
         for kill in kills:
-            await asyncio.sleep(max(0.0, min(kill.pause_s, lasts_s - self.now())))
+            await asyncio.sleep(max(0.0, min(kill.pause_s, left_s())))
             async with turn:
-                if self.now() >= lasts_s:
+                if left_s() <= 0:
                     return
                 await self._kill(shop, provider, kill)
 
@@ -390,7 +395,7 @@ class ShopChaos(Campaign[Options]):
         orders = figures.shoppers.orders_placed if figures.shoppers is not None else 0
         rarest = min(figures.failures, key=lambda kind: figures.failures[kind], default="")
         rarest_count = figures.failures.get(rarest, 0)
-        orders_min, kills_min = int(ORDERS_PER_MINUTE * minutes), int(KILLS_PER_MINUTE * minutes)
+        orders_min, kills_min = int(ORDERS_PER_MINUTE * minutes), self._kills_min
         failures_min = int(FAILURES_PER_MINUTE * minutes)
         after_min = self.options.orders_after
         broken = {violation.rule for violation in self.violations}
