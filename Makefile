@@ -24,7 +24,7 @@ help:
 	@echo "make mutants     take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
 	@echo "make mutation    small faults in the code that decides on money, stock and rights: which one does no test notice?"
 	@echo "make chaos       faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
-	@echo "make chaos-shop  shoppers, kills of every kind of process, a provider that fails; then the auditor (MINUTES=10 SEED=1)"
+	@echo "make chaos-shop  shoppers, kills, outages of each service and cluster, a provider that fails; then the auditor (MINUTES=10 SEED=1)"
 	@echo "make hardships   few descriptors, a full disk, new addresses, a restore: how long until a program takes orders again"
 	@echo "make deploy-drill three machines with TLS and access keys: customers buy while a team renews, replaces and loses things"
 	@echo "make redis-libraries  celery, django and others on the Redis gateway, while the leader is killed every 10 s"

@@ -184,8 +184,8 @@ class ShopChaos(Campaign[Options]):
     async def _kills(
         self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
     ) -> None:
-        """Carry out the kills of one lane until the time is up. On a busy machine restarts are slow, so go on until there
-        were enough. At the end all processes run again. Raises Violation."""
+        """Carry out the kills of one lane until the time is up. On a busy machine restarts are slow, so go on until
+        there were enough. At the end all processes run again. Raises Violation."""
 
         def left_s() -> float:
             return lasts_s - self.now() if self.processes_killed >= self._kills_min else math.inf
