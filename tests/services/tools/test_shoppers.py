@@ -152,7 +152,9 @@ async def told(listed: list[dict[str, Any]] | None = None, parts: list[Any] | No
     async def respond(request: web.Request) -> web.Response:
         path = request.path
         if path == "/v1/sessions/refresh":
-            return web.json_response({"access_token": "a", "account_token": "u", "refresh_token": "r", "user_id": 1})
+            return web.json_response(
+                {"access_token": "a", "account_token": "u", "expires_in": 600, "refresh_token": "r", "user_id": 1}
+            )
         if path == "/v1/orders":
             return web.json_response({"data": listed, "has_more": False, "next_cursor": None})
         if path.count("/") == 3:
