@@ -1,7 +1,8 @@
 """Erasure: removes a person's data from the orders when their account is erased. The event of the user service starts
 this job (`user_events.py`).
 
-The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts.
+The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts. If the
+person was staff, the audit log keeps their work, but not their network addresses.
 
 An order that is under way still needs its address. It gets a mark (`forget_by_ms`). The change that ends the order also
 deletes the address, in the same transaction (`draft.py`). The user was told a last date for this (`Retention` in the
@@ -27,6 +28,7 @@ from services.orders.staff.notes import forget_notes
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import read_values
+from services.shared.web.audit_api import AuditPages
 from services.shared.work import jobs
 from services.shared.work.jobs import JobRun
 
@@ -50,6 +52,7 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     is_last = now_ms() >= by_ms
     some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     await _forget_carts(store, user_id)
+    await AuditPages(store, Service.ORDERS).forget_origins(user_id)
     if some_left and not is_last:
         await run.finish(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
     else:

@@ -32,7 +32,7 @@ import kvstore
 from services.contracts import events
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditEntry, AuditLog, Origin, activity_of, name_of, origins_of
+from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
@@ -266,20 +266,8 @@ class Erasure:
     async def forget_activity(self, run: JobRun) -> None:
         """Delete the user's network addresses and user agents from beside the audit log. This handles the durable job
         after an erasure, and may run twice."""
-        user_id = int(run.job.arguments["user"])
-        index, origins = activity_of(Service.USERS, user_id), origins_of(Service.USERS)
-        start, end = index, kvstore.prefix_end(index)
-        while records := (await self._store.range(start, end, keys_only=True, limit=_BATCH)).records:
-            entries = await self._log.entries([record.key[len(index) :] for record in records])
-            own = [entry for entry in entries if entry is not None and not _is_work_of_staff(entry, user_id)]
-            await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own])
-            start = kvstore.key_after(records[-1].key)
+        await self._log.forget_origins(int(run.job.arguments["user"]))
         await run.finish()
-
-
-def _is_work_of_staff(entry: AuditEntry, user_id: int) -> bool:
-    """Return whether staff did it, or the user did it to somebody else's account. Such an entry keeps its origin."""
-    return entry.actor not in (0, user_id) or entry.subject != user_id
 
 
 def _values(found: kvstore.RangeResult) -> list[bytes]:

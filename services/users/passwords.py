@@ -47,6 +47,10 @@ _ESTIMATED_CHARS_MAX: Final = 32
 # has no argument for that table. With only the usual signs, there are only a few combinations.
 matching.L33T_TABLE.clear()
 matching.L33T_TABLE.update(a=["4", "@"], e=["3"], i=["1", "!"], l=["1"], o=["0"], s=["$", "5"], t=["7"])
+# People meet rules for passwords by a year and a sign after a common word: `Autumn2026!`. Attackers try these first,
+# but zxcvbn counts each part as a surprise.
+_DECORATED: Final = re.compile(r"[\W_]?(\w[\w@$]{2,15}?)[\W_]{0,2}\d{0,4}[\W_]{0,2}")
+_COMMON_WORD_GUESSES: Final = 10**5
 _ESTIMATING: Final = threading.Lock()  # zxcvbn keeps the words of the email in a global variable
 
 T = TypeVar("T")
@@ -67,7 +71,10 @@ def is_weak(password: str, email: str) -> bool:
     period = (password * 2).find(password, 1)
     beginning = password[: _ESTIMATED_CHARS_MAX // period * period or _ESTIMATED_CHARS_MAX]
     own = [text[:_ESTIMATED_CHARS_MAX] for text in (email, email.partition("@")[0], *re.findall(r"\w+", email))]
+    decorated = _DECORATED.fullmatch(password)
     with _ESTIMATING:
+        if decorated and zxcvbn(decorated[1], own)["guesses"] < _COMMON_WORD_GUESSES:
+            return True
         return bool(zxcvbn(beginning, own)["guesses"] < GUESSES_MIN)
 
 

@@ -122,7 +122,7 @@ class AuditEntryBody(Struct, frozen=True):
 
 
 class AuditPages:
-    """Reads the audit log of a service."""
+    """Reads the audit log of a service, and erases the personal data beside it."""
 
     def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._store = store
@@ -161,6 +161,18 @@ class AuditPages:
         found = await read_keys(self._store, (prefix + name for name in names if _NAME.fullmatch(name)))
         values = {record.key[len(prefix) :]: record.value for record in found if record is not None}
         return [_entry_of(name, values[name]) if name in values else None for name in names]
+
+    async def forget_origins(self, user_id: int) -> None:
+        """Delete the network addresses and user agents of a user, also from their work as staff. Entries about what
+        others did to the account keep theirs. May run twice. Raises `KvError`."""
+        origins = origins_of(self._service)
+        for index in (activity_of(self._service, user_id), about(self._service, f"staff/{user_id}")):
+            start, end = index, kvstore.prefix_end(index)
+            while records := (await self._store.range(start, end, keys_only=True, limit=_READ_AT_ONCE)).records:
+                entries = await self.entries([record.key[len(index) :] for record in records])
+                own = [entry for entry in entries if entry is not None and (entry.actor or entry.subject) == user_id]
+                await self._store.txn(success=[kvstore.Delete(origins + name_of(entry)) for entry in own])
+                start = kvstore.key_after(records[-1].key)
 
     async def _origins(self, entries: Sequence[AuditEntry]) -> list[EntryOrigin]:
         """Return where each entry came from. That is blank if the record was deleted or replaced."""

@@ -57,11 +57,11 @@ async def jobs_of(paid: PaidShop) -> list[Job]:
     return [job for job in found if job.kind == FORGET_CUSTOMER]
 
 
-async def erased(paid: PaidShop, by_ms: int | None = None) -> int:
-    """Do what follows from the erasure of the buyer's account, with its job. `by_ms`: when the orders must
+async def erased(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> int:
+    """Do what follows from the erasure of an account, by default the buyer's. `by_ms`: when the orders must
     forget their addresses."""
     by_ms = now_ms() + AN_HOUR_MS if by_ms is None else by_ms
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(paid.buyer.id), by_ms=by_ms)
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id or paid.buyer.id), by_ms=by_ms)
     await paid.shop.store.txn(success=[job])
 
     async def is_done() -> bool:

@@ -132,7 +132,8 @@ async def test_bad_registrations(shop: Shop, change: dict[str, Any], pointer: st
     [
         "Password1!",
         "P@ssw0rd2024",
-        "Summer2024!",
+        "Autumn2026!",
+        "Admin@2026!",
         "qwertyuiop",
         "a" * 128,
         "Ada@example.com1",

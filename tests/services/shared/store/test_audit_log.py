@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 
+import kvstore
 from services.orders.catalogue.records import Product
 from services.shared.store.audit_log import (
     TEXT_CHARS_MAX,
@@ -21,7 +25,9 @@ from services.shared.store.owners import Service
 from services.shared.web.paging import after_cursor
 from services.shared.web.tokens import Role
 from services.tools.audit.recorded_changes import Present, Trail
+from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.services.orders.test_delivery_addresses import erased
 from tests.services.users.test_recovery import no_jobs
 
 CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
@@ -129,17 +135,30 @@ async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
         await problem(answer, 400, "invalid_parameter")
 
 
-async def test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased(shop: Shop) -> None:
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, with_users=True) as with_worker:
+        yield with_worker
+
+
+async def test_erased_staff_lose_their_addresses_but_their_work_stays_in_the_log(paid: PaidShop) -> None:
+    shop = paid.shop
     admin, sam, ada = await shop.admin(), await shop.register(Role.STAFF), await shop.register()
     await put_cup(shop, sam, price=0)
     assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.at_users)).status == 200
     before = await log(shop, admin, about=f"staff/{sam.id}")
     assert [one["action"] for one in before] == ["put_product", "read_account"]
-    for person in (sam, ada):
+    assert all(one["address"] for one in before)
+
+    async def log_after_erasure(person: Person) -> list[Any]:
         body = {"password": PASSWORD}
         assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.at_users)).status == 200
-    assert await no_jobs(shop.store)
-    assert await log(shop, admin, about=f"staff/{sam.id}") == before
+        assert await no_jobs(shop.store)
+        await erased(paid, user_id=person.id)
+        return await log(shop, admin, about=f"staff/{sam.id}")
+
+    assert await log_after_erasure(ada) == before
+    assert await log_after_erasure(sam) == [{**one, "address": "", "user_agent": ""} for one in before]
 
 
 async def test_nothing_that_a_stolen_key_writes_hides_an_entry(shop: Shop) -> None:
