@@ -7,7 +7,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, encoded_batch, encoded_requests
 from bench.workloads import Kind
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec, model, versions
 
 
 def test_decode_write_frame(benchmark: BenchmarkFixture) -> None:
@@ -45,7 +45,7 @@ def test_encode_batch_of_puts(benchmark: BenchmarkFixture) -> None:
         codec.RawBatchItem(1000 + turn, 5, 5, Raw(one))
         for turn, one in enumerate(encoded_requests(Kind.PUT, PUTS_A_BATCH))
     ]
-    assert benchmark(codec.encode_batch, 1_700_000_000_000, items)
+    assert benchmark(codec.encode_batch, 1_700_000_000_000, items, versions.VERSION)
 
 
 def test_decode_batch_of_puts(benchmark: BenchmarkFixture) -> None:
