@@ -6,11 +6,9 @@ from pathlib import Path
 
 from tests.fuzz.campaign import Effort, endpoints_by_luck, fuzz_all
 from tests.fuzz.shops import SERVICES, WHO, FuzzedShop
-from tests.length import length
 
-# The phase `coverage` sends over 6,000 requests. So only the long form has it, and `make fuzz`.
-_OF_ADMIN = "coverage,stateful" if length(short=0, long=1) else "fuzzing,stateful"
-_PHASES = {"nobody": "fuzzing", "customer": "examples,fuzzing", "staff": "examples,fuzzing", "admin": _OF_ADMIN}
+# Together, these kinds of callers do everything once.
+_PHASES = {"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"}
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
 _EFFORT = Effort(seed=1, examples=3, phases=_PHASES, time_limit_s=_FOR_S)
 

@@ -197,7 +197,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",
     ),
     "no-traces": (
-        "services/shared/store/test_audit_log.py::test_the_work_of_staff_stays_in_the_log_when_their_account_is_erased",
+        "services/shared/store/test_audit_log.py::test_erased_staff_lose_their_addresses_but_their_work_stays_in_the_log",
     ),
     # a customer
     "other-customers": (
