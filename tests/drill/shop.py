@@ -245,6 +245,12 @@ class Shop:
         lost.vanish()
         for name in ("node", "users", "orders"):
             self.programs[f"{name} on {lost.name}"].kill()
+
+        async def another_leads() -> bool:
+            return (await self.stores[Service.ORDERS].status()).leader not in ("", "n2")
+
+        # Until then, a node would pass the removal on to the lost leader, and its outcome would be unknown.
+        await until(another_leads, PATIENCE_S, "another node leads")
         await self.command("member", "remove", "n2", "--timeout", str(PATIENCE_S))
         await self.command("certs", "revoke", "n2", "--certs", str(self.office))
         made = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
