@@ -53,7 +53,8 @@ class Credentials(Struct, frozen=True):
 
     @property
     def newest_secret(self) -> str:
-        return self.secret if self.file is None else self.file.get()
+        """The secret that is in the file now. The one of a second ago may have ended already."""
+        return self.secret if self.file is None else self.file.get(at_once=True)
 
     def may_travel_to(self, address: str) -> bool:
         """Return whether the secret may be shown to the node at this address. `address` may be malformed."""

@@ -107,10 +107,10 @@ class Kept(Generic[T]):
         self._reported: object = None
         self._made = make()
 
-    def get(self) -> T:
-        """Return the newest result."""
+    def get(self, *, at_once: bool = False) -> T:
+        """Return the newest result. With `at_once`, it also has a change of the last second."""
         now = self._monotonic()
-        if now - self._looked_at >= LOOK_S:
+        if at_once or now - self._looked_at >= LOOK_S:
             self._looked_at = now
             seen = self._look()
             if seen != self._seen:

@@ -145,3 +145,14 @@ def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch:
     (tmp_path / "secret").touch(0o600)
     (tmp_path / "secret").write_text(SECRET)
     assert key_of("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret") == Credentials("shop", SECRET)
+
+
+def test_a_new_connection_shows_a_secret_that_was_written_a_moment_ago(tmp_path: Path) -> None:
+    """`access rotate --finish` ends the connections at once. The old secret would be refused, and with it all calls."""
+    file = tmp_path / "key"
+    file.touch(0o600)
+    file.write_text(f"shop:{'a' * 32}\n")
+    found = parse_cluster(f"kvstore://127.0.0.1:1?secret_file={file}").credentials
+    assert found is not None
+    file.write_text(f"shop:{'b' * 33}\n")
+    assert found.newest_secret == "b" * 33
