@@ -12,6 +12,7 @@ from bench import aging, backups, compare, core, http, micro, pages, protection,
 from bench.core import Options
 from bench.exits import exit_code
 from bench.results import Report
+from bench.sale import command as sale
 from bench.workloads import Kind
 
 
@@ -50,6 +51,7 @@ def main() -> int:
     protection.add_arguments(commands.add_parser("access", help="the same for access keys"))
     redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, in turn"))
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
+    sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, in turn"))
     tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
     aging.add_arguments(commands.add_parser("aging", help="do requests cost more after a million deletions?"))
@@ -88,7 +90,7 @@ def main() -> int:
         tried = protection.TLS if options.command == "tls" else protection.ACCESS_KEYS
         return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
     runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
-    runs |= {"pages": pages.run, "aging": aging.run}
+    runs |= {"pages": pages.run, "aging": aging.run, "sale": sale.run}
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":

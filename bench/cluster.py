@@ -24,6 +24,7 @@ from kvstore.system.certificates import CertificateFiles, certificate_files, cli
 from kvstore.system.private import private
 
 NODES = 3
+ADMIN = "bench"  # the name of our access key, if the nodes have keys
 # A node on this machine answers within milliseconds. After this time, something hangs.
 _ANSWER_S = 10.0
 # `write_all` sends this many writes before it reads their answers, so it does not wait for each of them.
@@ -49,8 +50,10 @@ class Caller:
     def close(self) -> None:
         self._socket.close()
 
-    def hello(self) -> codec.Welcome:
-        answer = self._call(codec.Hello(self._next_id(), codec.PROTOCOL_VERSION))
+    def hello(self, secret: str = "") -> codec.Welcome:
+        """Begin the connection. `secret` is that of the access key `ADMIN`."""
+        first = self._next_id(), codec.PROTOCOL_VERSION
+        answer = self._call(codec.HelloAs(*first, "", ADMIN, secret) if secret else codec.Hello(*first))
         if not isinstance(answer, codec.Welcome):
             raise BenchError(f"{self.address} answered Hello with {answer!r}")
         return answer
@@ -121,6 +124,8 @@ class Cluster:
         self._started = False
         self.endpoints = list(endpoints)
         self.leader = ""
+        self.ports: list[int] = []  # two for each node, if they must be the same as at an earlier start
+        self.secret = ""  # of the access key `ADMIN`, as soon as the nodes ask for a key
 
     @property
     def pids(self) -> Mapping[str, list[int]]:
@@ -131,7 +136,7 @@ class Cluster:
     def start(self, scratch: Path) -> None:
         """Start the nodes with their data in `scratch`, and wait for a leader. Raises BenchError."""
         if not self._given:
-            ports = free_ports(2 * NODES)
+            ports = self.ports or free_ports(2 * NODES)
             names = [f"n{turn + 1}" for turn in range(NODES)]
             self.endpoints = [f"127.0.0.1:{port}" for port in ports[NODES:]]
             members = ",".join(
@@ -151,7 +156,7 @@ class Cluster:
     def prepare(self, keys: Iterable[model.Mutation]) -> None:
         caller = Caller(self.leader, files_of(self._certificates))
         try:
-            caller.hello()
+            caller.hello(self.secret)
             caller.write_all(keys)
         finally:
             caller.close()
@@ -178,7 +183,7 @@ class Cluster:
             except BenchError:  # not listening yet, or ended; `wait_until` checks for the latter
                 continue
             try:
-                caller.hello()
+                caller.hello(self.secret)
                 status = caller.status()
                 if status.leader and status.leader == status.name and status.cluster_version >= version:
                     return address

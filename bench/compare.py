@@ -27,6 +27,7 @@ from bench.peers.peer import Durations
 from bench.peers.web.fastapi import FastApi
 from bench.processes import CHECKOUT, Server, run_tool, wait_until
 from bench.results import BenchError, Machine, Measurement
+from bench.sale import measure as sale
 from bench.websystem import Workload
 from bench.workloads import Kind
 from bench.wrk import Wrk
@@ -34,6 +35,7 @@ from bench.wrk import Wrk
 TREE = "working tree"
 # Name on the command line -> workload, connections, peer.
 _WORKLOADS = {
+    "sale": (sale.WORKLOAD, sale.BUYERS, ""),
     "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
@@ -106,7 +108,7 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, ...]]:
             if system != TREE and all(other.get(figure) for other in others):
                 ours, theirs = [one[figure] for one in rounds[workload, TREE]], [one[figure] for one in others]
                 ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
-                yield workload, figure, _spread(ours), system, _spread(theirs), _spread(ratios)
+                yield workload, figure, spread(ours), system, spread(theirs), spread(ratios)
 
 
 def _figures(one: Measurement) -> dict[str, float]:
@@ -117,7 +119,8 @@ def _figures(one: Measurement) -> dict[str, float]:
     return {"per second": one.per_second, "p50 ms": one.p50_ms or 0.0, **named}
 
 
-def _spread(values: Sequence[float]) -> str:
+def spread(values: Sequence[float]) -> str:
+    """Return the median with the lowest and the highest value, as text."""
     middle, lowest, highest = map(markdown.number, (median(values), min(values), max(values)))
     return f"{middle} ({lowest} to {highest})" if len(values) > 1 else middle
 

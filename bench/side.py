@@ -39,6 +39,11 @@ def check_imports(tree: Path) -> None:
 
 
 def _measure(workload: str, connections: int, warmup_s: float, window_s: float, scratch: Path) -> Measurement:
+    if workload == "paid sales":
+        from bench.sale import measure, orders, shop  # older commits do not have it, and still run the other workloads
+
+        run = measure.Run(buyers=connections, warmup_s=warmup_s, window_s=window_s)
+        return measure.measure(shop.Shop(), run, orders.made_up(), scratch, print)
     if workload in list(Workload):
         options = http.Options(peers=(), rounds=1, users=USERS, warmup_s=warmup_s, window_s=window_s)
         [one] = _rounds([Shop("kvstore", Workload(workload))], options, Wrk("wrk"), scratch, Console(quiet=True))

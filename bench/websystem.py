@@ -49,7 +49,7 @@ class WebSystem(Protocol):
     def stop(self) -> None: ...
 
 
-def wait_ready(server: Server, url: str, said: str) -> None:
+def wait_ready(server: Server, url: str, said: str, processes: int = PROCESSES) -> None:
     """Wait until `/readyz` answers 200 and every process has printed `said`. Raises BenchError.
 
     If connections were opened before all processes listen, all of them would go to the first process.
@@ -61,7 +61,7 @@ def wait_ready(server: Server, url: str, said: str) -> None:
                 ready = answer.status == 200
         except OSError:  # not listening or not ready yet; `wait_until` checks whether it has ended
             return None
-        return True if ready and server.output().count(said) >= PROCESSES else None
+        return True if ready and server.output().count(said) >= processes else None
 
     wait_until(f"{server.name} to be ready", look, [server])
 

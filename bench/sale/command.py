@@ -1,0 +1,144 @@
+"""The command line of `python -m bench sale`: which shops are measured, their rounds, and the table."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+from rich.console import Console
+
+from bench import bounds, compare, machine, markdown, report
+from bench.arguments import between
+from bench.results import BenchError, Measurement
+from bench.sale import orders
+from bench.sale.measure import BUYERS, Run, measure
+from bench.sale.shop import Shop
+from bench.sale.system import SaleSystem
+from services.orders.order.records import LINES_MAX
+
+OURS = "ours"
+# While the provider takes its time, more buyers are needed to keep the shop busy. These do it up to 2,500 sales a
+# second, with the time that they wait too long.
+_BUYERS_PER_PROVIDER_MS = 4
+
+
+class Variant(Struct, frozen=True):
+    """One of the things that are measured in turn."""
+
+    name: str
+    run: Run
+    system: Callable[[], SaleSystem] = Shop
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add, usual = parser.add_argument, Run()
+    parser.description = "Buyers order, pay, and wait until the money is captured. bench/README.md has the details."
+    add("--provider-ms", type=between(0, 2000), default=0, help="how long the provider takes for a call (default: 0)")
+    add("--workers", type=between(1, 64), default=1, help="processes that do the jobs (default: 1)")
+    add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
+    add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
+    add("--each", action="store_true", help="measure the plain shop, and in turn with it each option by itself")
+    add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
+    add(
+        "--buyers", type=between(1, 20_000),
+        help=f"buyers at a time (default: {BUYERS}, and {_BUYERS_PER_PROVIDER_MS} for each ms of the provider)",
+    )  # fmt: skip
+    add("--rounds", type=between(0, 100), help="how often each is measured (default: 3, and 1 for a replay)")
+    add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
+    add("--no-audit", action="store_true", help="do not audit after the last round; an aged shop takes long")
+    add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    add("--json", type=Path, help="also write all results to this file")
+
+
+def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
+    """Return what the options ask to measure. The others are compared with the first."""
+    plain = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
+    asked = {
+        f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
+        f"{options.workers} workers": {"workers": options.workers},
+        f"after {options.aged:,} sales": {"aged": options.aged},
+    }
+    changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}
+    if options.each:
+        runs = {OURS: plain} | {name: replace(plain, **change) for name, change in changes.items()}
+    else:
+        together = {field: value for change in changes.values() for field, value in change.items()}
+        runs = {", ".join([OURS, *changes]): replace(plain, **together)}
+    return [
+        Variant(name, replace(run, buyers=options.buyers or BUYERS + _BUYERS_PER_PROVIDER_MS * run.provider_ms))
+        for name, run in runs.items()
+    ]
+
+
+def run(options: argparse.Namespace, console: Console) -> int:
+    """Measure, print and return 0. Raises BenchError if a run fails or an audit finds something."""
+    say = partial(console.out, highlight=False)
+    if options.replay and options.aged:
+        raise BenchError("an aged shop does not have the products of a replay: leave out --aged or --replay")
+    demand = orders.read(options.replay, LINES_MAX) if options.replay else orders.made_up()
+    if demand.is_real:
+        left_out = "; ".join(f"{count:,} {why}" for why, count in demand.left_out.items()) or "none"
+        say(f"{len(demand.orders):,} orders of {len(demand.products):,} products. Invoices left out: {left_out}")
+    chosen = variants(options, len(demand.orders) if demand.is_real else 0)
+    rounds = (1 if demand.is_real else 3) if options.rounds is None else options.rounds
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
+        scratch = Path(name).resolve()
+        scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
+        result = compare.Comparison(
+            machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
+        )
+        aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales"
+        if options.aged and not aged.exists():
+            _age(aged, options.aged, demand, say)
+        for turn in range(rounds):
+            for variant in reversed(chosen) if turn % 2 else chosen:
+                with tempfile.TemporaryDirectory(dir=scratch) as data:
+                    if variant.run.aged:
+                        shutil.copytree(aged, data, dirs_exist_ok=True)
+                        os.sync()  # otherwise the copy is written during the window
+                    os.chmod(data, 0o711)
+                    load = replace(variant.run, is_audited=turn == rounds - 1 and not options.no_audit)
+                    tell = partial(say, f"round {turn + 1}, {variant.name}:")
+                    one = measure(variant.system(), load, demand, Path(data), tell)
+                tell(f"{one.per_second:,.0f}/s")
+                result.measurements.append(replace(one, system=variant.name, round=turn))
+    if result.measurements:
+        say(f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
+        say(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
+        say(report.noise(result.measurements))
+        bounds.write_json(options.json, result, console)
+    return 0
+
+
+def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, str]]:
+    """Yield the figures of each shop. A ratio is a figure divided by that of the first shop in the same round."""
+    shops: dict[str, list[dict[str, float]]] = {}
+    for one in measurements:
+        figures = {f"CPU µs, {role}": used for role, used in one.cpu_us_per_op.items()}
+        figures["CPU µs, all"] = sum(one.cpu_us_per_op.values())
+        shops.setdefault(one.system, []).append({"sales a second": one.per_second, **figures})
+    first = shops[measurements[0].system]
+    for shop, rounds in shops.items():
+        for figure in rounds[0]:
+            values, ratio = [one[figure] for one in rounds], ""
+            if rounds is not first and all(one.get(figure) for one in first):
+                ratio = compare.spread([value / one[figure] for value, one in zip(values, first, strict=True)])
+            yield shop, figure, compare.spread(values), ratio
+
+
+def _age(aged: Path, sales: int, demand: orders.Demand, say: Callable[..., None]) -> None:
+    """Make the directory of a shop and its provider after this many sales. It appears only when it is complete."""
+    aged.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=aged.parent) as name:
+        data = Path(name, "data")
+        data.mkdir()
+        measure(Shop(), Run(sales=sales, is_audited=False), demand, data, partial(say, "aging:"))
+        data.rename(aged)

@@ -1,0 +1,94 @@
+"""A minimal HTTP/1.1 client. The load shares the cores with the shop, and aiohttp's client costs several times more."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import cast
+
+from bench.results import BenchError
+
+_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+# A client sends a request again if the shop says that it is busy. Together the pauses are half a minute.
+_PAUSES_S = tuple(0.05 * 1.5**turn for turn in range(14))
+
+
+class Connections:
+    """At most `count` connections to a port of this machine. Requests wait for a free one, as they do in a proxy."""
+
+    def __init__(self, port: int, count: int) -> None:
+        self.repeated = 0  # requests that were sent again
+        self._port = port
+        self._all = [_Connection() for _ in range(count)]
+        self._free: asyncio.Queue[_Connection] = asyncio.Queue()
+        for connection in self._all:
+            self._free.put_nowait(connection)
+
+    async def send(self, line: bytes, headers: bytes, body: bytes = b"") -> bytes:
+        """Send a request such as `GET /path`, and return the body of the answer. Each header ends with CRLF.
+
+        After 503, send it again. Raises BenchError for every other status from 300 on, and if the connection breaks.
+        """
+        request = b"%b HTTP/1.1\r\nHost: 127.0.0.1:%d\r\n%b" % (line, self._port, headers)
+        if body:
+            request += b"Content-Type: application/json\r\nContent-Length: %d\r\n" % len(body)
+        for pause_s in _PAUSES_S:
+            connection = await self._free.get()
+            try:
+                if connection.transport is None:
+                    await connection.open(self._port)
+                status, answer = await connection.ask(b"%b\r\n%b" % (request, body))
+            except OSError as error:
+                raise BenchError(f"{line.decode()}: {error}") from None
+            self._free.put_nowait(connection)
+            if status < 300:
+                return answer
+            if status != 503:
+                break
+            self.repeated += 1
+            await asyncio.sleep(pause_s)
+        raise BenchError(f"{line.decode()} was answered {status}: {answer[:400]!r}")
+
+    def close(self) -> None:
+        for connection in self._all:
+            if connection.transport is not None:
+                connection.transport.abort()
+
+
+class _Connection(asyncio.Protocol):
+    """Has one request at a time. It reads only answers with a Content-Length."""
+
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport | None = None
+        self._received = b""
+        self._answer: asyncio.Future[tuple[int, bytes]] | None = None
+
+    async def open(self, port: int) -> None:
+        await asyncio.get_running_loop().create_connection(lambda: self, "127.0.0.1", port)
+
+    def ask(self, request: bytes) -> asyncio.Future[tuple[int, bytes]]:
+        if self.transport is None:
+            raise ConnectionError("the server closed the connection")
+        self._answer = asyncio.get_running_loop().create_future()
+        self.transport.write(request)
+        return self._answer
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        head, blank, body = self._received.partition(b"\r\n\r\n")
+        if not blank or self._answer is None or self._answer.done():
+            return
+        length = _LENGTH.search(head)
+        if length is None:
+            self._answer.set_exception(ConnectionError(f"an answer has no Content-Length: {head[:400]!r}"))
+        elif len(body) >= int(length[1]):
+            self._received = b""
+            self._answer.set_result((int(head[9:12]), body))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.transport = None
+        if self._answer is not None and not self._answer.done():
+            self._answer.set_exception(ConnectionError("the server closed the connection"))

@@ -1,0 +1,202 @@
+"""One run of one shop: start it with a sandbox provider, let the buyers buy, audit it, and stop it.
+
+No work can hide in a backlog. A buyer waits until the order is paid. All buyers wait while the provider's webhooks pile
+up. And the processor time counts from the idle shop before the first sale to the idle shop after the last webhook.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import msgspec
+import uvloop
+from msgspec import Struct
+
+from bench import machine
+from bench.cluster import environment
+from bench.processes import Server, accepts, free_ports, wait_until
+from bench.results import BenchError, Measurement
+from bench.sale.buyers import Buyers
+from bench.sale.connections import Connections
+from bench.sale.orders import Demand, Order
+from bench.sale.system import SaleSystem, Setup
+from services.shared.events.signatures import new_secret
+from services.users.signing_keys import KeyRing
+
+WORKLOAD = "paid sales"
+BUYERS = 256
+CONNECTIONS = 256  # that all buyers share
+_WEBHOOKS_WAITING_MAX = 256  # a few hundredths of the sales of a window
+_TICK_S = 0.05
+_PROGRESS_S = 5.0
+_HANGS_S = 60.0  # without a sale or a webhook
+_PROVIDER_START_S = 300.0  # it reads the books of an aged shop first
+
+
+class Run(Struct, frozen=True, kw_only=True):
+    """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
+    is that of a window. `aged` is the number of sales that the directory has already."""
+
+    buyers: int = BUYERS
+    workers: int = 1
+    provider_ms: int = 0
+    warmup_s: float = 2.0
+    window_s: float = 5.0
+    sales: int = 0
+    aged: int = 0
+    is_audited: bool = True
+
+
+class _Webhooks(Struct, frozen=True):
+    waiting: int
+    delivered: int = 0
+    failed_attempts: int = 0
+
+
+class _Counts(Struct, frozen=True):
+    webhooks: _Webhooks
+
+
+def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: Callable[[str], None]) -> Measurement:
+    """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
+    something."""
+    port, provider_port = free_ports(2)
+    key = secrets.token_urlsafe(24)
+    setup = Setup(
+        directory=directory / "shop",
+        port=port,
+        ring=KeyRing.new(),
+        products=demand.products,
+        provider_url=f"http://127.0.0.1:{provider_port}",
+        workers=run.workers,
+        environment={**environment(), "SANDBOX_PSP_API_KEY": key, "SANDBOX_PSP_WEBHOOK_SECRETS": new_secret()},
+    )
+    setup.directory.mkdir(exist_ok=True)
+    command = [sys.executable, "-m", "services", "sandbox-psp", "--port", str(provider_port), "--data-dir", "books"]
+    command += ["--webhook-url", f"http://127.0.0.1:{port}/v1/webhooks/sandbox"]
+    with ExitStack() as stack:
+        log = directory / "provider.log"
+        provider = Server("the provider", command, log, environment=setup.environment, directory=directory)
+        stack.callback(provider.stop)
+        stack.callback(system.stop)
+        system.start(setup)
+        wait_until(provider.name, lambda: accepts(provider_port) or None, [provider], _PROVIDER_START_S)
+
+        def cpu_seconds() -> dict[str, float]:
+            others = {"provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
+            return {**system.cpu_seconds(), **others}
+
+        try:
+            measured, sales = uvloop.run(_Load(setup, provider_port, run, demand, say).run(cpu_seconds))
+        finally:  # if a process has ended, that is the better message
+            provider.check()
+            system.check()
+        if run.is_audited:
+            say(f"the audit is clean: {system.audit(run.aged + sales)}")
+        return measured
+
+
+class _Load:
+    """The buyers of one run, and the clock that counts their sales."""
+
+    def __init__(self, setup: Setup, provider_port: int, run: Run, demand: Demand, say: Callable[[str], None]) -> None:
+        self._run = run
+        self._say = say
+        self._shop = Connections(setup.port, CONNECTIONS)
+        self._provider = Connections(provider_port, 1)
+        self._provider_key = f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
+        orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
+        self._buyers = Buyers(self._shop, setup.ring, orders, run.buyers)
+        for order in demand.orders:  # signing in is not a part of a sale
+            self._buyers.authorization(order.customer)
+        self._buying: list[asyncio.Task[None]] = []
+        self._failures: list[BaseException] = []
+        self._webhooks = _Webhooks(0)
+        self._ticks = self._held_ticks = 0
+        self._said_s = time.monotonic()
+
+    async def run(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[Measurement, int]:
+        """Return the figures, and the number of all sales."""
+        with closing(self._shop), closing(self._provider):
+            if self._run.provider_ms:
+                slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
+                await self._provider.send(b"PUT /control/failures", self._provider_key, slow)
+            before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+            self._buying = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
+            try:
+                window = None if self._run.sales else await self._window()
+                await self._until(lambda: all(one.done() for one in self._buying) and not self._webhooks.waiting)
+            finally:
+                for one in self._buying:
+                    one.cancel()
+        used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
+        busy, whole_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - begun_s, self._buyers.paid
+        if self._webhooks.delivered < sales:
+            raise BenchError(f"the shop took only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
+        self._say(
+            f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; for each "
+            f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
+            f"{self._shop.repeated + self._webhooks.failed_attempts:,} requests were sent again; "
+            f"buyers waited for webhooks {self._held_ticks / self._ticks:.0%} of the time"
+        )
+        counted, seconds = window or (sales, whole_s)
+        return Measurement(
+            system="",
+            workload=WORKLOAD,
+            connections=self._run.buyers,
+            seconds=seconds,
+            operations=counted,
+            per_second=counted / seconds,
+            cpu_us_per_op={role: spent * 1e6 / sales for role, spent in used.items()},
+            others_cores=max(0.0, busy - sum(used.values())) / whole_s,
+        ), sales
+
+    async def _buy(self) -> None:
+        try:
+            await self._buyers.buy()
+        except Exception as error:  # `_until` raises the first one
+            self._failures.append(error)
+
+    async def _window(self) -> tuple[int, float]:
+        """Warm up, and return the sales of the window and its seconds. Then let the buyers finish."""
+        run, buyers = self._run, self._buyers
+        # All buyers begin at once. After two sales each, they are spread over the steps of a sale.
+        warm_s = time.monotonic() + run.warmup_s
+        await self._until(lambda: time.monotonic() >= warm_s and buyers.paid >= 2 * run.buyers)
+        before, begun_s = buyers.paid, time.monotonic()
+        await self._until(lambda: time.monotonic() >= begun_s + run.window_s and buyers.paid > before)
+        buyers.finish()
+        return buyers.paid - before, time.monotonic() - begun_s
+
+    async def _until(self, is_done: Callable[[], bool]) -> None:
+        """Watch the buyers and the webhooks until a condition holds. Raises BenchError."""
+        progress, progress_s = (0, 0), time.monotonic()
+        while True:
+            await asyncio.sleep(_TICK_S)
+            counts = await asyncio.wait_for(self._provider.send(b"GET /control/counts", self._provider_key), _HANGS_S)
+            self._webhooks = msgspec.json.decode(counts, type=_Counts).webhooks
+            if self._failures:
+                raise self._failures[0]
+            self._ticks += 1
+            if self._webhooks.waiting > _WEBHOOKS_WAITING_MAX:
+                self._held_ticks += 1
+                self._buyers.may_order.clear()
+            else:
+                self._buyers.may_order.set()
+            if is_done():
+                return
+            now_s, paid = time.monotonic(), self._buyers.paid
+            if progress != (paid, self._webhooks.delivered):
+                progress, progress_s = (paid, self._webhooks.delivered), now_s
+            elif now_s > progress_s + _HANGS_S:
+                raise BenchError(f"no order was paid for {_HANGS_S:.0f} s, after {paid:,} sales")
+            if self._run.sales and now_s > self._said_s + _PROGRESS_S:
+                self._said_s = now_s
+                self._say(f"{paid:,} of {self._run.sales:,} sales")

@@ -1,0 +1,142 @@
+"""Our shop under `python -m bench sale`: three nodes with fsync on, the order service, and its workers.
+
+As in a deployed shop, each program has its own access key, and addresses are encrypted. No user service runs: the
+order service verifies tokens by itself. The directory has all that the shop needs to start again, also its secrets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from urllib.parse import quote
+
+import msgspec
+
+import kvstore
+from bench import machine
+from bench.cluster import ADMIN, NODES, Cluster
+from bench.processes import Server, free_ports, wait_until
+from bench.results import BenchError
+from bench.sale.connections import Connections
+from bench.sale.system import Product, Setup
+from bench.websystem import CURRENCY, STOCK, wait_ready
+from services.shared.private_files import access_key
+from services.shared.store.master_keys import MASTER_KEY
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.web.public_keys import COPY_KEY
+from services.shared.web.tokens import Role
+from services.tools.access_keys import give_access
+from services.tools.audit.run import Report
+from services.users.records import encode
+from services.users.signing_keys import SIGNING_KEYS
+
+_PRODUCTS_AT_ONCE = 16
+
+
+class Shop:
+    """A `SaleSystem`."""
+
+    _setup: Setup
+
+    def __init__(self) -> None:
+        self._cluster = Cluster([])
+        self._programs: dict[str, list[Server]] = {}
+
+    def start(self, setup: Setup) -> None:
+        self._setup = setup
+        ports = setup.directory / "ports.json"  # the nodes remember their addresses
+        is_new = not ports.exists()
+        if is_new:
+            ports.write_bytes(msgspec.json.encode(free_ports(2 * NODES)))
+        secret = access_key(setup.directory / "access", ADMIN)
+        self._cluster.secret = "" if is_new else secret
+        self._cluster.ports = msgspec.json.decode(ports.read_bytes())
+        self._cluster.start(setup.directory)
+        try:
+            asyncio.run(self._prepare_store(secret, is_new))
+        except kvstore.KvError as error:
+            raise BenchError(f"cannot prepare the store: {error}") from None
+        self._cluster.secret = secret
+        # Few customers place all orders, so they get no daily limit.
+        options = ["--port", str(setup.port), "--no-access-log", "--customer-kib-per-day", "0", "--users-url", ""]
+        service = self._run("orders", *options)
+        workers = [self._run("worker") for _ in range(setup.workers)]
+        wait_ready(service, f"http://127.0.0.1:{setup.port}", "listening", processes=1)
+        if is_new:
+            asyncio.run(self._put_products())
+        wait_until("the workers", lambda: all("working" in one.output() for one in workers) or None, workers)
+
+    def cpu_seconds(self) -> Mapping[str, float]:
+        programs = {role: [one.pid for one in servers] for role, servers in self._programs.items()}
+        return {role: machine.cpu_seconds(pids) for role, pids in {**self._cluster.pids, **programs}.items()}
+
+    def audit(self, sales: int) -> str:
+        setup, command = self._setup, self._command("audit", "--json")
+        done = subprocess.run(command, env=setup.environment, cwd=setup.directory, capture_output=True, text=True)
+        if done.returncode != 0:
+            raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
+        report = msgspec.json.decode(done.stdout, type=Report)
+        found = report.checked["orders"], report.checked["charges on the books"] - report.books_unsettled
+        if found != (sales, sales) or report.checked["jobs parked"]:
+            raise BenchError(f"{sales:,} orders were paid, but the auditor found {report.checked}")
+        return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
+
+    def check(self) -> None:
+        for servers in self._programs.values():
+            for server in servers:
+                server.check()
+        self._cluster.check()
+
+    def stop(self) -> None:
+        with ExitStack() as stack:
+            stack.callback(self._cluster.stop)
+            for servers in self._programs.values():
+                for server in servers:
+                    stack.callback(server.stop)
+
+    def _url(self, key: str) -> str:
+        secret_file = quote(str(self._setup.directory / "access" / key))
+        return f"kvstore://{','.join(self._cluster.endpoints)}?secret_file={secret_file}"
+
+    def _command(self, program: str, *options: str) -> list[str]:
+        where = ["--endpoints", self._url(program), "--psp-url", self._setup.provider_url]
+        return [sys.executable, "-m", "services", program, *where, *options]
+
+    def _run(self, program: str, *options: str) -> Server:
+        setup, others = self._setup, self._programs.setdefault(program, [])
+        log = setup.directory / f"{program}-{len(others)}.log"
+        log.unlink(missing_ok=True)  # that of an aged shop says "listening" already
+        command = self._command(program, *options)
+        others.append(Server(program, command, log, environment=setup.environment, directory=setup.directory))
+        return others[-1]
+
+    async def _prepare_store(self, secret: str, is_new: bool) -> None:
+        if is_new:
+            async with kvstore.connect(",".join(self._cluster.endpoints)) as store:
+                # The auditor wants to see a record of the user service. Its master key is never needed again.
+                os.environ.setdefault(MASTER_KEY[Service.USERS], secrets.token_urlsafe(24))
+                await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(self._setup.ring, SHOP))
+                await store.access_add(ADMIN, admin=True, secret=secret)
+            await give_access(self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access")
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            await store.put(COPY_KEY, encode(self._setup.ring.public()))
+
+    async def _put_products(self) -> None:
+        """Create the products and their stock through the service, as staff do."""
+        staff = f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.STAFF, 'bench')}\r\n".encode()
+        received = msgspec.json.encode({"delta": STOCK, "reason": "received"})
+
+        async def put(product: Product) -> None:
+            path, key = f"/v1/products/{product.sku}".encode(), secrets.token_hex(16).encode()
+            body = {"name": product.name, "price": product.price, "currency": CURRENCY}
+            await service.send(b"PUT %b" % path, staff, msgspec.json.encode(body))
+            await service.send(b"POST %b/stock" % path, b"%bIdempotency-Key: %b\r\n" % (staff, key), received)
+
+        with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
+            await asyncio.gather(*map(put, self._setup.products))

@@ -1,0 +1,56 @@
+"""The interface of a shop under `python -m bench sale`, ours or a peer's."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from msgspec import Struct
+
+from services.users.signing_keys import KeyRing
+
+
+class Product(Struct, frozen=True):
+    """`price` is in minor units of `websystem.CURRENCY`. A new shop has `websystem.STOCK` pieces of each product."""
+
+    sku: str
+    name: str
+    price: int
+
+
+class Setup(Struct, frozen=True, kw_only=True):
+    """The settings with which a shop starts.
+
+    - `directory` is for its data. It is empty, or has the data of an aged shop.
+    - `port` is where it listens on 127.0.0.1, for buyers and for the provider's webhooks.
+    - `ring` has the key that signs the buyers' tokens.
+    - `environment` is for its processes. It has the provider's secrets.
+    """
+
+    directory: Path
+    port: int
+    ring: KeyRing
+    products: Sequence[Product]
+    provider_url: str
+    workers: int
+    environment: dict[str, str]
+
+
+class SaleSystem(Protocol):
+    """Call `start` first and `stop` last, even if `start` fails."""
+
+    def start(self, setup: Setup) -> None:
+        """Return when the shop is ready to sell. Raises BenchError."""
+
+    def cpu_seconds(self) -> Mapping[str, float]:
+        """Return the CPU time of its processes, by their role."""
+
+    def audit(self, sales: int) -> str:
+        """Check that the shop has exactly this many paid orders, and that the provider's books agree. Return one line
+        on what was checked. Raises BenchError."""
+
+    def check(self) -> None:
+        """Raise BenchError if one of its processes has ended."""
+
+    def stop(self) -> None: ...
