@@ -251,14 +251,14 @@ def _name(kind: str, subject: str) -> bytes:
 class JobRun:
     """One attempt at a job by the worker that holds its claim."""
 
-    __slots__ = ("_claim", "_revision", "_store", "_token", "also_parked", "chance", "is_ended", "job")
+    __slots__ = ("_claim", "_store", "_token", "also_parked", "chance", "is_ended", "job", "revision")
 
     def __init__(self, store: kvstore.Client, job: Job, revision: int, token: int) -> None:
         """`revision` is that of the job's record. `token` is the claim's fencing token."""
         self.also_parked: AlsoParked | None = None
         self.chance: Callable[[], float] = random.random
         self._store = store
-        self._revision = revision
+        self.revision = revision
         self._claim = _claim_key(job)
         self._token = token
         self.job = job
@@ -363,7 +363,7 @@ class JobRun:
         result = await self._store.txn(
             compare=[
                 kvstore.Compare(self._claim, kvstore.Target.CREATE_REVISION, kvstore.Relation.EQUAL, self._token),
-                kvstore.unchanged(key, self._revision),
+                kvstore.unchanged(key, self.revision),
                 *compare,
             ],
             success=[*ended, kvstore.Delete(self._claim), *success],
@@ -374,7 +374,7 @@ class JobRun:
             return True
         claim, job = result.ranges
         held = bool(claim.records) and claim.records[0].create_revision == self._token
-        unchanged = bool(job.records) and job.records[0].mod_revision == self._revision
+        unchanged = bool(job.records) and job.records[0].mod_revision == self.revision
         if not (held and unchanged):
             raise ClaimLost(f"{self.job.kind} {self.job.subject}")
         return False
