@@ -76,7 +76,9 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     await staff.submit("attend-refund_failed")
     assert "Be kind" in staff.text("#notes")
     assert "Be kind" not in (await customer.open()).html
-    assert "Nothing has gone wrong" in (await staff.open("/staff")).text()
+    await staff.open("/staff")
+    # If a webhook told of the failure, the refund's own job still waits for its next attempt, and ends with that.
+    await staff.waits_for("Nothing has gone wrong")
 
     number = customer.text("h1").split()[-1]
     for search, is_found in {
