@@ -21,6 +21,7 @@ from collections.abc import Callable
 from msgspec import Raw, Struct, msgpack
 
 from services.tools.sandbox_psp import rules
+from services.tools.sandbox_psp.bodies import AuthoriseBody
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.failures import Failures, plan_of
 from services.tools.sandbox_psp.records import (
@@ -82,15 +83,15 @@ class Acquirer:
         charge, refund = outcome.charge, outcome.refund
         answer = OperationBody(key, kind, 201, charge_body(charge, actions_url), refund)
         operation = Operation(key, fingerprint, kind, 201, Raw(encode(answer)), charge.id, refund.id if refund else "")
-        event_type = _event_type(charge, refund)
-        self._commit(Change(charge, refund, operation, self._event(event_type, key, charge, refund)))
+        event = self._event(_event_type(charge, refund), key, charge, refund, in_answer=True)
+        self._commit(Change(charge, refund, operation, event))
         self._settle_later(charge, refund)
         return operation
 
     # --- the four decisions -------------------------------------------------------------------------------------------
 
-    def authorise(self, key: str, amount: int, currency: str, token: str, reference: str, return_url: str) -> Outcome:
-        plan = plan_of(token)
+    def authorise(self, key: str, body: AuthoriseBody) -> Outcome:
+        plan = plan_of(body.token)
         first, code = plan.first, plan.decline
         if first is ChargeStatus.AUTHORISED and self._failures.declines(key):
             first, code = ChargeStatus.DECLINED, "declined"
@@ -98,14 +99,15 @@ class Acquirer:
             id=self._books.next_charge_id(),
             key=key,
             status=ChargeStatus.PENDING,
-            amount=amount,
-            currency=currency,
-            token=token,
-            reference=reference,
+            amount=body.amount,
+            currency=body.currency,
+            token=body.token,
+            reference=body.reference,
             created_ms=_now_ms(),
             # Anybody who knows this address can approve the payment. So it must be impossible to guess.
             action=secrets.token_urlsafe(24) if first is ChargeStatus.REQUIRES_ACTION else "",
-            return_url=return_url,
+            return_url=body.return_url,
+            captures_at_once=body.capture,
         )
         return Outcome(rules.begin(charge, first, code))
 
@@ -204,11 +206,15 @@ class Acquirer:
         if change.event is not None and self._webhooks is not None:
             self._webhooks.deliver(change.event)
 
-    def _event(self, event_type: str, key: str, charge: Charge, refund: Refund | None = None) -> Event | None:
+    def _event(
+        self, event_type: str, key: str, charge: Charge, refund: Refund | None = None, *, in_answer: bool = False
+    ) -> Event | None:
         if self._webhooks is None or not event_type:
             return None
         refund_id = refund.id if refund is not None else ""
-        return Event(self._books.next_event_id(), event_type, key, charge.id, _now_ms(), refund_id, charge.key)
+        return Event(
+            self._books.next_event_id(), event_type, key, charge.id, _now_ms(), refund_id, charge.key, in_answer
+        )
 
 
 def _event_type(charge: Charge, refund: Refund | None) -> str:

@@ -2,7 +2,7 @@
 
 | request | effect |
 |---|---|
-| `POST /v1/charges` | authorise a payment: `{amount, currency, token, reference, return_url}` |
+| `POST /v1/charges` | authorise: `{amount, currency, token, reference, return_url}`. With `capture`, capture too |
 | `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture all or a part. Several are possible |
 | `POST /v1/charges/{id}/void` | `{}`: give up the authorisation, if nothing is captured |
 | `POST /v1/charges/{id}/refunds` | `{amount, currency}`: refund all or a part. Several are possible |

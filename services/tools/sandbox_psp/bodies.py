@@ -29,6 +29,7 @@ class AuthoriseBody(_Body, frozen=True):
     token: Annotated[str, Meta(min_length=1, max_length=200)]
     reference: Annotated[str, Meta(min_length=1, max_length=200)]
     return_url: Annotated[str, Meta(max_length=2000, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
+    capture: bool = False
 
 
 class AmountBody(_Body, frozen=True):

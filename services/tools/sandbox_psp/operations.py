@@ -36,9 +36,7 @@ class Operations:
         body = await read_body(request, AuthoriseBody)
 
         def decide() -> Outcome:
-            return self._acquirer.authorise(
-                key, body.amount, body.currency, body.token, body.reference, body.return_url
-            )
+            return self._acquirer.authorise(key, body)
 
         return await self._act(request, key, OperationKind.AUTHORISE, body, plan_of(body.token), decide)
 

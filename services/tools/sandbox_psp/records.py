@@ -10,6 +10,8 @@ The status of a charge:
 | partially_captured | captured |
 | captured, declined, voided, expired | none |
 
+A charge that captures at once is never `authorised`: it is `captured` instead.
+
 Refunds and chargebacks change the amounts `refunded` and `charged_back`, not the status. A refund is pending, succeeded
 or failed.
 """
@@ -70,6 +72,7 @@ class Charge(Struct, frozen=True, omit_defaults=True):
     action: str = ""
     return_url: str = ""
     charged_back: int = 0
+    captures_at_once: bool = False
 
     def check(self) -> None:
         """Check the invariants, which hold for every charge at any time."""
@@ -104,7 +107,8 @@ class Operation(Struct, frozen=True, omit_defaults=True):
 
 class Event(Struct, frozen=True, omit_defaults=True):
     """An event for the merchant, which is sent as a webhook. `key` is that of the operation that caused it, and
-    `charge_key` is that of the operation that created the charge."""
+    `charge_key` is that of the operation that created the charge. `in_answer`: the answer to the operation says the
+    same as the event."""
 
     id: str
     type: str
@@ -113,6 +117,7 @@ class Event(Struct, frozen=True, omit_defaults=True):
     created_ms: int
     refund: str = ""
     charge_key: str = ""
+    in_answer: bool = False
 
 
 class Change(Struct, frozen=True, omit_defaults=True):

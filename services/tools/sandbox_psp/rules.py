@@ -37,17 +37,23 @@ class Refusal(Exception):
 def begin(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
     """Give a new charge its first status."""
     if status is ChargeStatus.AUTHORISED:
-        return structs.replace(charge, status=status, authorised=charge.amount)
+        return _approved(charge)
     assert status in (*_WAITING, ChargeStatus.DECLINED), status
     return structs.replace(charge, status=status, decline_code=decline_code if status is ChargeStatus.DECLINED else "")
 
 
 def decide(charge: Charge, decline_code: str) -> Charge:
-    """Decide a waiting charge: it is declined if there is a `decline_code`, otherwise authorised."""
+    """Decide a waiting charge: it is declined if there is a `decline_code`, otherwise approved."""
     assert charge.status in _WAITING, charge
     if decline_code:
         return _next(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
-    return _next(charge, status=ChargeStatus.AUTHORISED, authorised=charge.amount)
+    return _next(_approved(charge))
+
+
+def _approved(charge: Charge) -> Charge:
+    if charge.captures_at_once:
+        return structs.replace(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
+    return structs.replace(charge, status=ChargeStatus.AUTHORISED, authorised=charge.amount)
 
 
 def capture(charge: Charge, amount: int, currency: str) -> Charge:
