@@ -105,10 +105,12 @@ def is_clear(kind: type[Struct], value: bytes) -> bool:
 def unseal(kind: type[R], value: bytes, sealed: Sealed | None, key: DataKey | None) -> R:
     """Return a stored record with all its fields. `sealed` is its `sealed_part`. Without a key, the encrypted fields
     are blank. Raises `Unreadable` and `msgspec.DecodeError`."""
+    shape = _shape_of(kind)
     if sealed is not None:
-        personal = key.decrypt(sealed.data) if key is not None and sealed.data else _shape_of(kind).blank
+        personal = key.decrypt(sealed.data) if key is not None and sealed.data else shape.blank
         value = value[:-1] + b"," + personal[1:]  # one JSON object from two
-    return msgspec.json.decode(value, type=kind)
+    record: R = shape.decode(value)
+    return record
 
 
 def outline(kind: type[R], value: bytes) -> R:
@@ -136,6 +138,7 @@ class _Shape(NamedTuple):
     others: type[Struct]
     read_others: Callable[[Struct], tuple[Any, ...]]
     blank: bytes
+    decode: Callable[[bytes], Any]
 
 
 @cache
@@ -159,6 +162,7 @@ def _shape_of(kind: type[Struct]) -> _Shape:
         ),
         _reader([name for name, *_ in others]),
         _encode(blanks),
+        msgspec.json.Decoder(kind).decode,
     )  # fmt: skip
 
 

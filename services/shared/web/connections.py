@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 import aiohttp
-from aiohttp import HttpVersion11, web
+from aiohttp import HttpVersion11, hdrs, web
 from aiohttp.web_protocol import RequestHandler
 
 import kvstore
@@ -215,11 +215,12 @@ def why_refused(request: web.BaseRequest) -> str:
     """Return why the application must not see this request, or an empty text."""
     if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
         return f"A path has at most {PATH_CHARS_MAX} characters"
-    coding = request.headers.get("Transfer-Encoding")
+    headers = request.headers
+    coding = headers.get(hdrs.TRANSFER_ENCODING)
     # Otherwise, an attacker could hide a second request in the body (request smuggling).
     if coding is not None and (coding.lower() != "chunked" or request.version < HttpVersion11):
         return "The only Transfer-Encoding is chunked, and it needs HTTP/1.1"
-    if request.headers.get("Expect", "100-continue").lower() != "100-continue":
+    if hdrs.EXPECT in headers and headers[hdrs.EXPECT].lower() != "100-continue":
         return "Expect can only be 100-continue"
     return ""
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from services.shared.problems import Problem
 
@@ -23,12 +23,12 @@ _TAG: Final = re.compile(r'(W/)?("[!#-~]*")')
 
 def etag(*revisions: int) -> str:
     """Return the ETag of these revisions."""
-    return f'"{"-".join(map(str, revisions))}"'
+    return f'"{revisions[0]}"' if len(revisions) == 1 else f'"{"-".join(map(str, revisions))}"'
 
 
 def client_has(request: web.Request, tag: str) -> bool:
     """Return whether the client of a read says that it has the version with this ETag."""
-    known = request.headers.get("If-None-Match")
+    known = request.headers.get(hdrs.IF_NONE_MATCH)
     # For reads, RFC 9110 ignores whether a tag is weak.
     return known is not None and (
         known.strip() == "*" or tag in [part.strip().removeprefix("W/") for part in known.split(",")]
@@ -38,14 +38,12 @@ def client_has(request: web.Request, tag: str) -> bool:
 def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.Response:
     """Return `body` with its ETag, or 304 if the client has this version already."""
     tag = etag(*revisions)
+    headers = {hdrs.ETAG: tag}
+    if hdrs.AUTHORIZATION not in request.headers:  # an answer to somebody who is signed in may have personal data
+        headers[hdrs.CACHE_CONTROL] = "private, no-cache"  # a client may keep it, but has to ask each time
     if client_has(request, tag):
-        response = web.Response(status=304)
-    else:
-        response = web.Response(body=body, content_type="application/json")
-    response.headers["ETag"] = tag
-    if "Authorization" not in request.headers:  # an answer to somebody who is signed in may have personal data
-        response.headers["Cache-Control"] = "private, no-cache"  # a client may keep it, but has to ask each time
-    return response
+        return web.Response(status=304, headers=headers)
+    return web.Response(body=body, content_type="application/json", headers=headers)
 
 
 def check_match(request: web.Request, revision: int) -> None:
