@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -17,6 +17,10 @@ from services.contracts.states import (
     ShipmentState,
 )
 from services.shared.store.ids import Timestamp
+
+# The products in an order, a cart or a command. 99 % of a wholesaler's orders have fewer. One transaction changes all
+# lines of an order. A line needs three of its 1,024 operations, and the rest of a change needs fewer than 50.
+LINES_MAX: Final = 250
 
 
 class CaptureMode(StrEnum):

@@ -10,6 +10,7 @@ from msgspec import Meta
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.orders import (
+    LINES_MAX,
     EventBody,
     LineItem,
     OrderBody,
@@ -27,7 +28,6 @@ from services.orders.order.bodies import event_of, order_body, order_of
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore, may_see, no_order
 from services.orders.order.records import (
-    LINES_MAX,
     Order,
     ShipTo,
     address_key,

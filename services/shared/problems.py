@@ -112,8 +112,8 @@ PROBLEMS: dict[str, Kind] = {
 
 
 # A command's refusal is stored for a day (`shared/store/idempotency.py`). With three errors, its record has at most
-# about 1 KiB, however long the request was. So a customer cannot fill the store with refused orders of 100 lines. Three
-# are enough to see what is wrong; a cart shows the problem of each line.
+# about 1 KiB, however long the request was. So a customer cannot fill the store with refused orders of many lines.
+# Three are enough to see what is wrong; a cart shows the problem of each line.
 ERRORS_MAX: Final = 3
 
 

@@ -57,7 +57,7 @@ _RECORDED: Final = ("name", "price", "currency", "description", "category", "is_
 
 
 class StoredProduct(Struct, frozen=True):
-    """A product record, with the keys, the comparison and the read that an order of it needs. They are made once for
+    """A product record, with the keys and the comparison that an order of it needs. They are made once for
     each record, and not for each order. In the cache the product has no description: no order needs it, and it would
     take most of the memory. `stock_margin` is explained in `orders/checkout/unpaid_limits.py`."""
 
@@ -66,7 +66,6 @@ class StoredProduct(Struct, frozen=True):
     on_hand_key: bytes
     reserved_key: bytes
     unchanged: kvstore.Compare
-    read: kvstore.Range
     stock_margin: int = 0
 
 
@@ -152,22 +151,22 @@ class Catalogue:
     async def canonical_sku(self, sku: str) -> str:
         """Return the SKU as the shop typed it first. `sku` may have other capitals. If there is no such product, return
         `sku` itself."""
-        if sku in self._cached:
-            return sku
-        if sku not in self._spellings:
+        return sku if sku in self._cached else (await self.canonical_skus([sku]))[0]
+
+    async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
+        """Return the `canonical_sku` of each of at most 500 SKUs. It is at most one read of the store."""
+        known = {sku: sku if sku in self._cached else self._spellings.get(sku, "") for sku in skus}
+        unknown = [sku for sku, canonical in known.items() if not canonical]
+        reads: list[kvstore.Range] = []
+        for sku in unknown:
             others = spellings_of(sku)
-            exact, alike = await read_ranges(
-                self._store,
-                [
-                    kvstore.Range(product_key(sku), keys_only=True),
-                    kvstore.Range(others, kvstore.prefix_end(others), limit=1, keys_only=True),
-                ],
-            )
-            if not exact and not alike:
-                return sku
-            # Products are never deleted, so this stays true.
-            self._spellings[sku] = sku if exact else alike[0].key.rpartition(b"/")[2].decode()
-        return self._spellings[sku]
+            reads.append(kvstore.Range(product_key(sku), keys_only=True))
+            reads.append(kvstore.Range(others, kvstore.prefix_end(others), limit=1, keys_only=True))
+        found = await read_ranges(self._store, reads)
+        for sku, exact, alike in zip(unknown, found[::2], found[1::2], strict=True):
+            if exact or alike:  # products are never deleted, so this stays true
+                known[sku] = self._spellings[sku] = sku if exact else alike[0].key.rpartition(b"/")[2].decode()
+        return [known[sku] or sku for sku in skus]
 
     def cached(self, sku: str) -> StoredProduct | None:
         """Return the product from the cache, perhaps stale, or None if it is not cached."""
@@ -205,7 +204,6 @@ class Catalogue:
             on_hand_key(product.sku),
             reserved_key(product.sku),
             kvstore.unchanged(key, revision),
-            kvstore.Range(key),
             0 if before is None or product.customer_limit else before.stock_margin,
         )
         kept = msgspec.structs.replace(product, description="") if product.description else product

@@ -11,13 +11,12 @@ from msgspec import Meta
 import kvstore
 from services.contracts.carts import CartBody, CartItemBody, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX
-from services.contracts.orders import LineItem, added
+from services.contracts.orders import LINES_MAX, LineItem, added
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.records import ONE_SKU, Sku
 from services.orders.checkout.bodies import cart_body, cart_item, priced, quote
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
-from services.orders.order.records import LINES_MAX
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode

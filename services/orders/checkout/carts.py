@@ -29,11 +29,11 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.carts import CartState
-from services.contracts.orders import LineItem
+from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ENDED_EARLY
 from services.orders.catalogue.catalogue import no_product
 from services.orders.catalogue.records import Product, decode_product, product_key
-from services.orders.order.records import LINES_MAX, decode_order, order_key
+from services.orders.order.records import decode_order, order_key
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Ids, now_ms

@@ -3,8 +3,8 @@
 The transaction compares
 - that there is no idempotency record, and no order with the same id;
 - that the customer's account is not erased. This process may not know yet that the session has ended;
-- that each product's record is unchanged since its price was read. The cache may be stale: then the transaction fails
-  and returns the new records, and the order is priced again;
+- that each product's record is unchanged since its price was read. The cache may be stale: then the transaction fails,
+  and the products are read and priced again;
 - that the cart is unchanged, if the order is placed from one.
 
 It writes
@@ -33,6 +33,7 @@ import kvstore
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.currencies import amount_text
+from services.contracts.orders import LINES_MAX
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredProduct
 from services.orders.catalogue.limits import Limits
@@ -51,7 +52,6 @@ from services.orders.checkout.unpaid_limits import UnpaidLimits
 from services.orders.order.bodies import placed_body
 from services.orders.order.draft import creation
 from services.orders.order.records import (
-    LINES_MAX,
     TOTAL_MAX,
     Order,
     OrderLine,
@@ -65,7 +65,6 @@ from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
-from services.shared.store.records import record_of
 from services.shared.store.sessions import session_ended
 from services.shared.web import tracing
 from services.shared.web.bodies import RequestBody
@@ -99,6 +98,7 @@ class OrderInput(RequestBody, frozen=True):
     line for it. Send `cart_version`, `expected_total` and `expected_currency` as the customer saw them: if the cart or
     the total has changed, the order is refused."""
 
+    bytes_max: ClassVar[int] = LINES_MAX * 1024  # a line with the longest SKU and name has 904 bytes of UTF-8
     schema_adds: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"]},
@@ -156,10 +156,10 @@ class OrderPlacement:
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given
-            if found and await self._store.get(erased_key(Service.ORDERS, user_id)) is not None:
+            if found and found[0].records:
                 raise session_ended()
-            for stored, read in zip(products, found, strict=False):
-                self._catalogue.learn(stored.product.sku, record_of(read))
+            if found:
+                await self._catalogue.load([stored.product.sku for stored in products])
             requested = await self._requested_lines(given, user_id)
             may_be_stale, is_first = is_first, False
             try:
@@ -193,9 +193,8 @@ class OrderPlacement:
 
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
         """Return the lines with their SKUs as the shop typed them."""
-        return tuple(
-            [msgspec.structs.replace(line, sku=await self._catalogue.canonical_sku(line.sku)) for line in lines]
-        )
+        skus = await self._catalogue.canonical_skus([line.sku for line in lines])
+        return tuple(msgspec.structs.replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
     async def _requested_lines(self, given: OrderInput, user_id: int) -> RequestedLines:
         """Return the lines to order. Raises `Problem`: `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`."""
@@ -295,11 +294,8 @@ class OrderPlacement:
     ) -> Attempt:
         """Return the transaction that places the order. It fails if a product or the cart has changed, if another
         order has the same id, or if the account is erased."""
-        compare = [
-            kvstore.absent(order_key(order.id)),
-            kvstore.absent(erased_key(Service.ORDERS, order.user_id)),
-            *unchanged,
-        ]
+        erased = erased_key(Service.ORDERS, order.user_id)
+        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), *unchanged]
         success: list[kvstore.Operation] = []
         for stored, line in zip(products, order.lines, strict=True):
             compare.append(stored.unchanged)
@@ -319,7 +315,8 @@ class OrderPlacement:
                 raise refusal
             position = refusal.operation[0] // 2
             if order.total and products[position].stock_margin:
-                self._catalogue.learn_stock_margin(products[position].product.sku, 0)
+                for stored in products:  # the store names only the first, and the others may be as stale
+                    self._catalogue.learn_stock_margin(stored.product.sku, 0)
                 return None
             return _insufficient(order.lines[position], requested)
 
@@ -329,7 +326,7 @@ class OrderPlacement:
 
         body = placed_body(order, order.expires_ms)
         answer = Answer(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
-        return Attempt(answer, compare, success, [stored.read for stored in products], refused, done)
+        return Attempt(answer, compare, success, [kvstore.Range(erased)], refused, done)
 
 
 def _check_for_sale(products: Sequence[StoredProduct], requested: RequestedLines) -> None:

@@ -24,6 +24,7 @@ applies, also to orders that cost nothing and so stay unpaid. Without such a lim
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -95,19 +96,21 @@ class UnpaidLimits:
         """Check an order of products that may be scarce. Return the products with their present `stock_margin`, and
         comparisons for the order's transaction. Raises `Problem` `unpaid_limit`."""
         own, end = _recent(order)
-        keys = [key for stored in products for key in (stored.on_hand_key, stored.reserved_key)]
+        unknown = [at for at, stored in enumerate(products) if not stored.stock_margin]
+        keys = [key for at in unknown for key in (products[at].on_hand_key, products[at].reserved_key)]
         result = await self._store.txn(
             success=[kvstore.Range(own, end, limit=_SCANNED_MAX, keys_only=True), *map(kvstore.Range, keys)]
         )
         recent, *numbers = (found for found in result.ranges)
         levels = [int(found.records[0].value) if found.records else 0 for found in numbers]
-        looked_at: list[StoredProduct] = []
+        looked_at = list(products)
         scarce: list[_ScarceLine] = []
-        for stored, line, on_hand, reserved in zip(products, order.lines, levels[::2], levels[1::2], strict=True):
+        for at, on_hand, reserved in zip(unknown, levels[::2], levels[1::2], strict=True):
+            stored, line = products[at], order.lines[at]
             leaves_enough = reserved + line.quantity <= on_hand - line.quantity
             customer_limit = stored.product.customer_limit
             stock_margin = (on_hand + reserved) // 2 if leaves_enough and not customer_limit else 0
-            looked_at.append(msgspec.structs.replace(stored, stock_margin=stock_margin))
+            looked_at[at] = msgspec.structs.replace(stored, stock_margin=stock_margin)
             self._catalogue.learn_stock_margin(stored.product.sku, stock_margin)
             is_limited = customer_limit or (order.total and not leaves_enough)
             if is_limited and line.quantity <= on_hand:  # if there is too little stock, the store refuses the order
@@ -128,9 +131,12 @@ class UnpaidLimits:
         if count >= self._limits.unpaid_orders:
             detail = f"You have {count} recent unpaid orders, and {scarce[0].line.sku} is scarce"
             raise Problem("unpaid_limit", f"{detail}: pay the open ones, or try again tomorrow")
-        holding = [line for order in unpaid if order.stock is not StockHeld.NONE for line in order.lines]
+        holding: Counter[str] = Counter()
+        for order in unpaid:
+            if order.stock is not StockHeld.NONE:
+                holding.update({line.sku: line.quantity for line in order.lines})
         for line, customer_limit, free in scarce:
-            held = sum(one.quantity for one in holding if one.sku == line.sku)
+            held = holding[line.sku]
             limit = customer_limit or self._limits.unpaid_pieces
             if held + line.quantity > limit:
                 left = max(0, limit - held, 0 if customer_limit else free)

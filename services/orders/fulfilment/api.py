@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from aiohttp import web
 from msgspec import Meta
 
-from services.contracts.orders import ReturnBody, ShipmentBody
+from services.contracts.orders import LINES_MAX, ReturnBody, ShipmentBody
 from services.orders.api import LineItems, line_items
 from services.orders.checkout.placement import LineItemInput
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order.bodies import part_body
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import LINES_MAX, Return, Shipment
+from services.orders.order.records import Return, Shipment
 from services.orders.payments.api import Number
 from services.orders.payments.provider import AMOUNT_MAX
 from services.shared.store.idempotency import Answer
@@ -66,6 +66,8 @@ class ReceiptInput(RequestBody, frozen=True):
     arrived. The others can be received later. `restocked` are those of them that can be sold again; the others are
     scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the pieces is
     refunded, less earlier refunds for them."""
+
+    bytes_max: ClassVar[int] = LINES_MAX * 512  # it names each line twice, perhaps with indentation
 
     note: Text
     received: LineItems | None = None

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
 from services.contracts.orders import LineItem, added
@@ -23,9 +24,9 @@ from services.orders.order.records import OrderLine, Return, Shipment
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.shared.problems import Problem, field_problem
 
-# An order is read with all its parts, and it should fit into one result of the store (1 MiB). A shipment or return may
-# have a hundred lines, which are 12 KB, or 24 KB with the restocked pieces. Twenty parcels are enough for every order
-# that we know of.
+# An order is read with all its parts. A shipment or return names each line up to three times, which is 70 KB with the
+# most lines and the longest SKUs. So the largest order has 3 MB. Twenty parcels are enough for every order that we know
+# of.
 SHIPMENTS_MAX: Final = 20
 RETURNS_MAX: Final = 20
 # Returns that wait for a decision. A customer who finds one more fault does not need more.
@@ -45,19 +46,19 @@ def checked(
     quantity for a line, and `what` says in the message what this limit is: "can be returned". `field` is the field of
     the body that has the quantities. Raises `Problem` with a pointer: `not_in_order` if the order has no such line or
     too few pieces, `invalid_body` if a line is named twice."""
-    found: list[tuple[OrderLine, int]] = []
+    found: dict[str, tuple[OrderLine, int]] = {}
     for position, one in enumerate(items):
         line = draft.line(one.sku)
         if line is None:
             message = f"The order does not have the product {one.sku}"
             raise field_problem(f"/{field}/{position}/sku", "unknown_product", message, problem="not_in_order")
-        if any(line.sku == other.sku for other, _ in found):
+        if line.sku in found:
             raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{one.sku} is named twice")
         if one.quantity > at_most(line):
             message = f"{one.sku}: the number of pieces that {what} is {at_most(line)}"
             raise field_problem(f"/{field}/{position}/quantity", "quantity_too_large", message, problem="not_in_order")
-        found.append((line, one.quantity))
-    return found
+        found[line.sku] = line, one.quantity
+    return list(found.values())
 
 
 def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str) -> Shipment:
@@ -85,12 +86,14 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
             "not_paid",
             "The money for these goods was refunded: cancel them, or ship only the lines that cost nothing",
         )
+    changed = []
     for line, quantity in goods:
         held = min(quantity, line.held)
         draft.take_from_stock(line.sku, held)
         draft.replace_from_hand(line.sku, quantity - held)
         unheld = line.unheld - (quantity - held)
-        draft.set_line(msgspec.structs.replace(line, shipped=line.shipped + quantity, unheld=unheld))
+        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld))
+    draft.set_lines(changed)
     number = order.shipments + 1
     draft.set(shipments=number)
     now_ms = draft.now_ms
@@ -131,8 +134,8 @@ def deliver(draft: Draft, number: int) -> Shipment:
     shipment = draft.move(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
     if before.state is ShipmentState.LOST:
         _find(draft, shipment)
-    for line, quantity in _lines_of(draft, shipment.goods):
-        draft.set_line(msgspec.structs.replace(line, delivered=line.delivered + quantity))
+    arrived = _lines_of(draft, shipment.goods)
+    draft.set_lines(replace(line, delivered=line.delivered + quantity) for line, quantity in arrived)
     settle(draft)
     return shipment
 
@@ -164,14 +167,16 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     if shipment.state is ShipmentState.SHIPPED:
         _reopen(draft, shipment.goods)
     goods = {one.sku: one.quantity for one in shipment.goods}
+    changed = []
     for line, quantity in checked(
         draft, restocked, lambda line: goods.get(line.sku, 0), "are in this shipment", "restocked"
     ):
         held = min(quantity, line.unheld) if draft.order.state is OrderState.CONFIRMED else 0
         if held:
             draft.hold_again(line.sku, held)
-            draft.set_line(msgspec.structs.replace(line, unheld=line.unheld - held))
+            changed.append(replace(line, unheld=line.unheld - held))
         draft.restock(line.sku, quantity - held)
+    draft.set_lines(changed)
     return draft.put(shipment, state=state, reason=reason, restocked=restocked)
 
 
@@ -185,25 +190,30 @@ def _ended(shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
 
 def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine, int]]:
     """Return the order's lines of these goods, each with its quantity."""
-    return [(line, one.quantity) for one in goods for line in draft.order.lines if line.sku == one.sku]
+    lines = {line.sku: line for line in draft.order.lines}
+    return [(lines[one.sku], one.quantity) for one in goods]
 
 
 def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
     """Record that shipped pieces are lost: others have to be shipped, and no stock is held for them."""
-    for line, quantity in _lines_of(draft, lost):
-        draft.set_line(msgspec.structs.replace(line, shipped=line.shipped - quantity, unheld=line.unheld + quantity))
+    draft.set_lines(
+        replace(line, shipped=line.shipped - quantity, unheld=line.unheld + quantity)
+        for line, quantity in _lines_of(draft, lost)
+    )
 
 
 def _find(draft: Draft, shipment: Shipment) -> None:
     """A lost parcel was found, so its goods need not be shipped again. Raises `Problem` `order_state` if other pieces
     were shipped instead, or if the lines were cancelled."""
+    changed = []
     for line, quantity in _lines_of(draft, shipment.goods):
         if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
             detail = (
                 f"{line.sku} was shipped again or cancelled meanwhile: take the shipment back if the customer sends it"
             )
             raise Problem("order_state", detail)
-        draft.set_line(msgspec.structs.replace(line, shipped=line.shipped + quantity, unheld=line.unheld - quantity))
+        changed.append(replace(line, shipped=line.shipped + quantity, unheld=line.unheld - quantity))
+    draft.set_lines(changed)
 
 
 def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Return:
@@ -216,8 +226,8 @@ def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Re
     if sum(one.state is ReturnState.REQUESTED for one in draft.returns.values()) >= OPEN_RETURNS_MAX:
         raise Problem("order_state", f"{OPEN_RETURNS_MAX} returns wait for a decision: ask again after that")
     state = RETURN.next(None, ReturnEvent.REQUEST)
-    for line, quantity in checked(draft, items, lambda line: line.returnable, "can be returned"):
-        draft.set_line(msgspec.structs.replace(line, returning=line.returning + quantity))
+    goods = checked(draft, items, lambda line: line.returnable, "can be returned")
+    draft.set_lines(replace(line, returning=line.returning + quantity) for line, quantity in goods)
     number = order.returns + 1
     draft.set(returns=number)
     return draft.put(Return(order.id, number, state, items, reason, draft.now_ms, draft.now_ms))
@@ -298,8 +308,7 @@ def receive_return(
 def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:
     """Take pieces out of an open return, because they were received (`are_returned`), or because the customer keeps
     them."""
-    for one in items:
-        line = draft.line(one.sku)
-        assert line is not None, one
-        returned = line.returned + (one.quantity if are_returned else 0)
-        draft.set_line(msgspec.structs.replace(line, returning=line.returning - one.quantity, returned=returned))
+    draft.set_lines(
+        replace(line, returning=line.returning - quantity, returned=line.returned + (quantity if are_returned else 0))
+        for line, quantity in _lines_of(draft, items)
+    )

@@ -32,17 +32,18 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str) -> None
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     overpaid_before = payment_rules.overpaid(draft)
+    changed = []
     for line, quantity in checked(draft, items, lambda line: line.open, "are still to be shipped"):
         unheld = min(quantity, line.unheld)  # first the pieces without stock: there may be none to replace them
         draft.give_back_stock(line.sku, quantity - unheld)
-        draft.set_line(msgspec.structs.replace(line, cancelled=line.cancelled + quantity, unheld=line.unheld - unheld))
+        changed.append(msgspec.structs.replace(line, cancelled=line.cancelled + quantity, unheld=line.unheld - unheld))
+    draft.set_lines(changed)
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "These are all lines: cancel the order instead")
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
     excess = payment_rules.refund_due(draft, overpaid_before)
     if excess > 0:
-        skus = {item.sku for item in items}
-        is_complete = not any(line.open for line in draft.order.lines if line.sku in skus)
+        is_complete = not any(line.open for line in changed)
         refund = payment_rules.give_back if is_complete else payment_rules.refund
         refund(draft, excess, payment_rules.REASON_CANCELLED)
     payment_rules.release(draft)

@@ -22,9 +22,10 @@ Every draft does this:
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
+from functools import cached_property
 from typing import Any, Final
 
 from msgspec import Struct
@@ -34,7 +35,7 @@ import kvstore
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.order.bodies import order_of, part_body
-from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_changed
+from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_of_order
 from services.orders.order.records import (
     DECODERS,
     EventRecord,
@@ -69,7 +70,10 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 
-_HELD_KEYS: Final = {StockHeld.RESERVED: reserved_key, StockHeld.ALLOCATED: allocated_key}
+# The three numbers of a product's stock, and their places in a list of changes.
+_STOCK_KEYS: Final = (on_hand_key, reserved_key, allocated_key)
+_ON_HAND: Final = 0
+_HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 
 PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
@@ -140,7 +144,7 @@ class Draft:
         self.returns = dict(before.returns)
         self.has_address = before.has_address
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
-        self._stock: Counter[bytes] = Counter()
+        self._stock: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])  # changes, by SKU
         self._events: list[EventRecord] = []
 
     # --- for rules ----------------------------------------------------------------------------------------------------
@@ -255,20 +259,29 @@ class Draft:
             self._writes[key] = kvstore.Delete(key)
             self.has_address = False
 
-    def set_line(self, line: OrderLine) -> None:
-        """Replace the line of the same SKU."""
-        assert 0 <= line.returning + line.returned <= line.delivered <= line.shipped, line
-        assert 0 <= line.cancelled <= line.quantity - line.shipped, line
-        assert 0 <= line.unheld <= line.open, line
-        self.set(lines=tuple(line if other.sku == line.sku else other for other in self.order.lines))
+    def set_lines(self, changed: Iterable[OrderLine]) -> None:
+        """Replace the lines of the same SKUs. This copies all lines, so call it once for a command."""
+        lines = list(self.order.lines)
+        for line in changed:
+            assert 0 <= line.returning + line.returned <= line.delivered <= line.shipped, line
+            assert 0 <= line.cancelled <= line.quantity - line.shipped, line
+            assert 0 <= line.unheld <= line.open, line
+            lines[self._places[line.sku.lower()]] = line
+        self.set(lines=tuple(lines))
 
     def line(self, sku: str) -> OrderLine | None:
         """Return the line of a product, or None. `sku` may have other capitals."""
-        return next((line for line in self.order.lines if line.sku.lower() == sku.lower()), None)
+        place = self._places.get(sku.lower())
+        return None if place is None else self.order.lines[place]
+
+    @cached_property
+    def _places(self) -> dict[str, int]:
+        """The place of each line, by its SKU in small letters. Lines never move."""
+        return {line.sku.lower(): place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
         """Take pieces out of the order's reserved or allocated stock: they are shipped."""
-        self._stock[self._held_key(sku)] -= quantity
+        self._stock[sku][_HELD[self.order.stock]] -= quantity
 
     def give_back_stock(self, sku: str, quantity: int) -> None:
         """Move pieces from the order's reserved or allocated stock back to the stock on hand."""
@@ -277,28 +290,24 @@ class Draft:
 
     def restock(self, sku: str, quantity: int) -> None:
         """Add pieces that came back to the stock on hand."""
-        self._stock[on_hand_key(sku)] += quantity
+        self._stock[sku][_ON_HAND] += quantity
 
     def hold_again(self, sku: str, quantity: int) -> None:
         """Add pieces that came back to the order's reserved or allocated stock."""
-        self._stock[self._held_key(sku)] += quantity
+        self._stock[sku][_HELD[self.order.stock]] += quantity
 
     def replace_from_hand(self, sku: str, quantity: int) -> None:
         """Take pieces from the stock on hand, to replace lost ones. The store refuses if there are too few."""
-        self._stock[on_hand_key(sku)] -= quantity
+        self._stock[sku][_ON_HAND] -= quantity
 
     def hold_stock_as(self, held: StockHeld) -> None:
         """Move the stock of the unshipped pieces to another number. With `NONE` it is on hand again."""
+        source, target = _HELD[self.order.stock], _HELD.get(held, _ON_HAND)
         for line in self.order.lines:
-            if held is StockHeld.NONE:
-                self.give_back_stock(line.sku, line.held)
-            else:
-                self._stock[self._held_key(line.sku)] -= line.held
-                self._stock[_HELD_KEYS[held](line.sku)] += line.held
+            changes, quantity = self._stock[line.sku], line.held
+            changes[source] -= quantity
+            changes[target] += quantity
         self.set(stock=held)
-
-    def _held_key(self, sku: str) -> bytes:
-        return _HELD_KEYS[self.order.stock](sku)
 
     def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
         """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
@@ -319,8 +328,12 @@ class Draft:
         if self.order.forget_by_ms and not self.order.is_under_way:
             self.forget_address()
         order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
+        stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
         writes: list[kvstore.Operation] = [
-            kvstore.Add(key, delta, min=0) for key, delta in sorted(self._stock.items()) if delta
+            kvstore.Add(key_of(sku), delta, min=0)
+            for sku, changes in stock.items()
+            for key_of, delta in zip(_STOCK_KEYS, changes, strict=True)
+            if delta
         ]
         writes.append(kvstore.Put(order_key(order.id), encode(order)))
         if order.state is not before.state:
@@ -330,7 +343,10 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
-        if happened := [*self._order_events(), *self._stock_events()]:
+        happened = self._order_events()
+        if stock:
+            happened.append(stock_of_order(order.id, stock))
+        if happened:
             writes.append(EVENT_LOG.append(*happened))
         return [*writes, *self._writes.values()]
 
@@ -353,11 +369,6 @@ class Draft:
         if not happened and order_of(self.order) != order_of(self._before.order):
             happened.append(of_order("order.updated", self.order))
         return happened
-
-    def _stock_events(self) -> list[Happened]:
-        keys = (on_hand_key, reserved_key, allocated_key)
-        changes = {line.sku: [self._stock[key(line.sku)] for key in keys] for line in self.order.lines}
-        return [stock_changed(sku, *deltas, order_id=self.order.id) for sku, deltas in changes.items() if any(deltas)]
 
 
 def creation(order: Order, ship_to: bytes) -> list[kvstore.Operation]:

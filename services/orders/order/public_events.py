@@ -14,6 +14,8 @@ from services.orders.order.records import Order, Part, Payment, Refund
 from services.shared.events.log import EventLog, Happened
 from services.shared.store.owners import Service
 
+_STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
+
 
 def placed(order: Order) -> Happened:
     """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
@@ -39,6 +41,11 @@ def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0,
     return events.STOCK_CHANGED, events.product(sku), data
 
 
+def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
+    """Return the short form of one `stock_changed` for each SKU. `changes` has the three amounts of each."""
+    return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
+
+
 def of_product(sku: str, *, is_new: bool = False) -> Happened:
     """Return the event that a product was written."""
     return events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED, events.product(sku), {"sku": sku}
@@ -46,6 +53,10 @@ def of_product(sku: str, *, is_new: bool = False) -> Happened:
 
 def _expand(stored: Happened) -> Iterator[Happened]:
     type_, _, data = stored
+    if type_ == _STOCK_OF_ORDER:
+        order_id, changes = data["of"]
+        yield from (stock_changed(sku, *amounts, order_id=order_id) for sku, amounts in changes.items())
+        return
     if type_ != events.ORDER_PLACED:
         yield stored
         return

@@ -51,7 +51,6 @@ from services.contracts.states import (
 from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
-LINES_MAX: Final = 100  # a line needs four operations, so this is well within the 1,024 of a transaction
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
 
 # --- an order and its parts -------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from services.shared.problems import FieldError, Problem
 from services.shared.strict_json import decode_strictly
 from services.shared.web.in_flight import has_whole_body, read_body
 
-BODY_BYTES_MAX = 64 * 1024  # an order with 100 lines has 10 KiB, and all other bodies are smaller
+BODY_BYTES_MAX = 64 * 1024  # unless a body has its own `bytes_max`. The most lines with the longest SKUs have 24 KB
 _MESSAGE_CHARS_MAX = 300  # a message may quote a field name from the body, and that may be very long
 
 # Text must not contain control characters, line breaks, or marks that reverse the direction of writing. At least one
@@ -40,8 +40,9 @@ class RequestBody(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     left out. So a new field does not change the fingerprints of older requests.
 
     `schema_adds` is JSON Schema for rules that types cannot express. It goes into the API document; the handler has to
-    check these rules."""
+    check these rules. Raise `bytes_max` only for a body that needs a sign-in."""
 
+    bytes_max: ClassVar[int] = BODY_BYTES_MAX
     schema_adds: ClassVar[dict[str, Any]] = {}
 
 
@@ -51,10 +52,11 @@ B = TypeVar("B", bound=RequestBody)
 class BodyReader(Generic[B]):
     """Reads bodies of one type. Make one per endpoint, because a decoder is expensive to build."""
 
-    __slots__ = ("_decoder",)
+    __slots__ = ("_bytes_max", "_decoder")
 
     def __init__(self, kind: type[B]) -> None:
         self._decoder = msgspec.json.Decoder(kind)
+        self._bytes_max = kind.bytes_max
 
     async def read(self, request: web.Request) -> B:
         """Read the body of `request`. Raises `Problem`. If the body is too large, aiohttp raises its own 413, and the
@@ -63,9 +65,9 @@ class BodyReader(Generic[B]):
             raise Problem("unsupported_media_type", "Send the header Content-Type: application/json")
         refuse_compressed(request)
         content = request.content
-        if has_whole_body(request) and content.total_bytes <= BODY_BYTES_MAX:  # it came together with the headers
+        if has_whole_body(request) and content.total_bytes <= self._bytes_max:  # it came together with the headers
             return self.decode(content.read_nowait())
-        return self.decode(await read_body(request))
+        return self.decode(await read_body(request.clone(client_max_size=self._bytes_max)))
 
     def decode(self, raw: bytes) -> B:
         """Decode a body. Raises `Problem`: `malformed_json` if it is not JSON or has a name twice, `invalid_body` if it
@@ -95,6 +97,7 @@ def media_type(request: web.Request) -> str:
 _STEP = re.compile(r"\.([A-Za-z_][A-Za-z0-9_]*)|\[(\d+)\]")
 # Messages of msgspec that end with the name of a field.
 _NAMED = (("Object missing required field `", "missing"), ("Object contains unknown field `", "unknown_field"))
+_TOO_LONG_LIST = "Expected `array` of length <= "
 
 
 def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
@@ -114,7 +117,9 @@ def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
         pointer += "/" + name.replace("~", "~0").replace("/", "~1")
     else:
         code = "invalid_type" if ", got " in what else "invalid_value"
-    if "matching regex" in what:
+    if what.startswith(_TOO_LONG_LIST):
+        what = f"has too many entries: send at most {what.removeprefix(_TOO_LONG_LIST)} in one request"
+    elif "matching regex" in what:
         what = "has characters or a form that are not allowed here"
     return FieldError(pointer[:_MESSAGE_CHARS_MAX], code, what[:_MESSAGE_CHARS_MAX].replace("`", ""), place)
 

@@ -21,7 +21,8 @@ from services.shared.web.slow_clients import SlowClients
 
 # 1,024 orders in flight fill four entries of the store's log. More would only wait longer, so they are refused early.
 IN_FLIGHT_MAX: Final = 1024
-# Each may hold 64 KiB, so together they have 64 MiB. An honest client needs one of these places for one round trip.
+# Each may hold 64 KiB, or 250 KiB if it is the order of a customer. So strangers can fill 64 MiB, and customers 250.
+# An honest client needs one of these places for one round trip.
 ARRIVING_MAX: Final = 1024
 BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 

@@ -43,9 +43,10 @@ class Promised:
                 self.reserved[line.sku] += held
             elif case.order.stock == "allocated":
                 self.allocated[line.sku] += held
-        self.shipped += summed(one.lines for one in case.shipments)
-        self.restocked += summed(one.restocked for one in case.shipments)
-        self.restocked += summed(one.restocked for one in case.returns)
+        # Not `+=`: that looks at all products.
+        self.shipped.update(summed(one.lines for one in case.shipments))
+        self.restocked.update(summed(one.restocked for one in case.shipments))
+        self.restocked.update(summed(one.restocked for one in case.returns))
 
     @property
     def skus(self) -> set[str]:

@@ -11,6 +11,7 @@ from aiohttp import ClientResponse
 
 import kvstore
 from services.contracts.carts import CartState
+from services.contracts.orders import LINES_MAX
 from services.orders.checkout.carts import (
     CARTS_MAX,
     KEPT_S,
@@ -24,7 +25,6 @@ from services.orders.checkout.carts import (
     decode_cart,
     read_cart,
 )
-from services.orders.order.records import LINES_MAX
 from services.shared.store.ids import Ids
 from tests.services.helpers.shop import Person, Shop, problem
 
