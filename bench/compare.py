@@ -22,6 +22,7 @@ from rich.console import Console
 
 from bench import bounds, http, machine, markdown, people, report, side
 from bench.arguments import between, some_of
+from bench.load import Point
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations
 from bench.peers.web.fastapi import FastApi
@@ -172,7 +173,7 @@ def _etcd(durations: Durations, data: Path) -> Measurement:
     with ExitStack() as stack:
         stack.callback(peer.stop)
         peer.start(data)
-        return peer.measure_one("put", 1)
+        return peer.measure_one(Point(kind=Kind.PUT, connections=1))
 
 
 _PEERS = {"fastapi": _fastapi, "etcd": _etcd}

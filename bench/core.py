@@ -64,7 +64,7 @@ class Options(Struct, frozen=True, kw_only=True):
 
 def run(options: Options, console: Console) -> Report:
     """Measure and print. Raises BenchError if a store is not installed, a request is refused or a node ends."""
-    durations = Durations(options.keys, options.warmup_s, options.window_s)
+    durations = Durations(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = open_peers(options.peers, durations)
     started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:

@@ -5,7 +5,8 @@ first and numbers its writes. So a write costs the store as much as that of a re
 
 This process shares its cores with the nodes that it measures, so it must be cheap. It does not use the client library.
 Requests are encoded beforehand, and an answer is read with one `unpack` of a fixed layout. An answer with another
-layout is decoded by the codec. Every answer but success ends the run with its code and message.
+layout is decoded by the codec. Every answer but success ends the run with its code and message. etcd gets
+the same load from the same process, over gRPC.
 
 `bench.load` starts it as a child: `python -m bench.generator SPEC`. It connects, prints `ready`, and reads the line
 `START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the answers between these two moments.
@@ -30,6 +31,7 @@ import uvloop
 from msgspec import Raw, Struct
 
 from bench import workloads
+from bench.peers import etcd_grpc
 from bench.results import BenchError
 from bench.workloads import Kind
 from kvstore.protocol import codec
@@ -63,6 +65,7 @@ class Spec(Struct, frozen=True, kw_only=True):
     - `first_connection`: the number of its first connection among all generators.
     - `certificates`: for TLS, if the nodes use it.
     - `secret`: that of the access key `bench`, if the nodes have one.
+    - `is_etcd`: the address is etcd's. It takes only the kinds `put` and `get`.
     """
 
     address: str
@@ -75,6 +78,7 @@ class Spec(Struct, frozen=True, kw_only=True):
     samples: str
     certificates: CertificateFiles | None = None
     secret: str = ""
+    is_etcd: bool = False
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
@@ -89,7 +93,7 @@ class Generator:
         self.spec = spec
         self.begin_ns = self.end_ns = 0
         self.latencies_ns = array("q")
-        self._open: list[Connection] = []
+        self._open: list[Connection | EtcdConnection] = []
         self._loading = 0
         self._idle = asyncio.Event()
         self._failed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -101,6 +105,11 @@ class Generator:
         files = self.spec.certificates
         context = client_context(files) if files is not None else None
         for number in range(self.spec.connections):
+            if self.spec.is_etcd:
+                etcd = EtcdConnection(self, self.spec.first_connection + number)
+                self._open.append(etcd)
+                await loop.create_connection(partial(_same, etcd.channel), host, port)
+                continue
             stream = workloads.requests(
                 self.spec.kind, self.spec.keys, self.spec.first_connection + number, self.spec.run
             )
@@ -309,6 +318,41 @@ class Connection(asyncio.Protocol):
 
     def _refused(self, code: str, message: str) -> None:
         self._generator.fail(f"a {self._generator.spec.kind} request was refused: {message} [{code}]")
+
+
+class EtcdConnection:
+    """One client of etcd. The token of a call is the time when it was sent."""
+
+    def __init__(self, generator: Generator, number: int) -> None:
+        spec = generator.spec
+        self._generator = generator
+        self._next_request = workloads.etcd_requests(spec.kind, spec.keys, number).__next__
+        method = {Kind.PUT: etcd_grpc.PUT, Kind.GET: etcd_grpc.RANGE}[spec.kind]
+        self.channel = etcd_grpc.Channel(method, self._answered, generator.fail)
+        self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.ready.set_result(None)  # gRPC has no session to open
+
+    async def close_session(self) -> None:
+        pass
+
+    def start(self) -> None:
+        for _ in range(self._generator.spec.pipeline):
+            self.channel.call(self._next_request(), _now())
+        self.channel.flush()
+
+    def close(self) -> None:
+        self.channel.close()
+
+    def _answered(self, sent: list[int]) -> None:
+        now, generator = _now(), self._generator
+        if now < generator.end_ns:
+            for sent_at in sent:
+                if generator.begin_ns <= now:
+                    generator.latencies_ns.append(now - sent_at)
+                self.channel.call(self._next_request(), now)
+            self.channel.flush()
+        elif self.channel.is_idle:
+            generator.finished()
 
 
 async def generate(spec: Spec) -> array[int]:

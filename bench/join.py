@@ -162,10 +162,10 @@ class _LogLine(Struct, frozen=True, kw_only=True):
 async def _measure(cluster: Nodes, options: Options, report: Report, console: Console) -> None:
     async with kvstore.connect(",".join(cluster.endpoints), timeout_s=ANSWER_S) as kv:
         with console.status("finding the highest rate of writes"):
-            report.most_per_second = await highest_rate(kv, options.records, options.value_bytes, options.most_s)
+            report.most_per_second = await highest_rate(kv.put, options.records, options.value_bytes, options.most_s)
         report.rate = options.share * report.most_per_second
         console.print(f"at most {report.most_per_second:,.0f} writes/s; now {report.rate:,.0f}/s", highlight=False)
-        writes = PacedWrites(kv, report.rate, options.records, options.value_bytes)
+        writes = PacedWrites(kv.put, report.rate, options.records, options.value_bytes)
         joining = Joining(cluster, 2 * options.joined_s, console)
         try:
             # Let the nodes finish the work that the highest rate has caused.

@@ -32,7 +32,7 @@ class Point(Struct, frozen=True, kw_only=True):
 
 
 class Load(Struct, frozen=True, kw_only=True):
-    """The settings that are the same for all points. `certificates` and `secret` are those of `Spec`."""
+    """The settings that are the same for all points. The last three are those of `Spec`."""
 
     keys: int
     warmup_s: float
@@ -41,6 +41,7 @@ class Load(Struct, frozen=True, kw_only=True):
     scratch: Path
     certificates: CertificateFiles | None = None
     secret: str = ""
+    is_etcd: bool = False
 
 
 def measure(
@@ -67,6 +68,7 @@ def measure(
                 samples=str(load.scratch / f"samples-{turn}"),
                 certificates=load.certificates,
                 secret=load.secret,
+                is_etcd=load.is_etcd,
             )
             child = _Child(spec)
             stack.callback(child.end)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import platform
 import time
-import timeit
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -28,13 +27,6 @@ def describe(scratch: Path) -> Machine:
         fdatasync_512_p50_ms=_fdatasync_p50_ms(scratch, 512),
         fdatasync_4096_p50_ms=_fdatasync_p50_ms(scratch, 4096),
     )
-
-
-def loop_ns() -> float:
-    """Return the processor time for one turn of a plain Python loop, in nanoseconds. The best of five tries counts."""
-    turns = 1_000_000
-    loop = timeit.Timer(f"for number in range({turns}): total += number", "total = 0", time.thread_time)
-    return min(loop.repeat(5, 1)) * 1e9 / turns
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:

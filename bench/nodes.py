@@ -59,8 +59,7 @@ class Nodes(Cluster):
     def stop(self) -> None:
         """Kill the nodes. To let them flush millions of records would only take time."""
         for server in self._servers.values():
-            if server.ended() is None:
-                os.kill(server.pid, signal.SIGKILL)
+            server.kill()
         super().stop()
 
     # --- changes to nodes ---------------------------------------------------------------------------------------------

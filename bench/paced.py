@@ -1,7 +1,7 @@
 """Writes in an open loop: each has a planned time that does not depend on answers, and its latency counts from there.
 
-So a pause of the cluster shows in all writes that were planned during it. The writes go through the client library, to
-random records of `bulk.py`.
+So a pause of the cluster shows in all writes that were planned during it. The writes go to random records of `bulk.py`.
+Every run has the same keys and values in the same order.
 """
 
 from __future__ import annotations
@@ -10,12 +10,15 @@ import asyncio
 import random
 import time
 from array import array
+from collections.abc import Callable, Coroutine
 
 from msgspec import Struct
 
 from bench import bulk
 from bench.results import BenchError, percentile
-from kvstore import Client, PutResult
+
+# Writes a value to a key: `Client.put`, or the same for a peer.
+Put = Callable[[bytes, bytes], Coroutine[None, None, object]]
 
 # Planned writes are sent in batches, this far apart.
 _TICK_S = 0.002
@@ -50,13 +53,13 @@ class Write(Struct, frozen=True):
 class PacedWrites:
     """Sends writes at a fixed rate, even if answers are late. Latencies count from the planned time of each write."""
 
-    def __init__(self, kv: Client, rate: float, records: int, value_bytes: int) -> None:
-        self._kv = kv
+    def __init__(self, put: Put, rate: float, records: int, value_bytes: int) -> None:
+        self._put = put
         self._rate = rate
         self._records = records
         self._chance = random.Random(2)
         self._values = [self._chance.randbytes(value_bytes) for _ in range(_VALUES)]
-        self._waiting: set[asyncio.Task[PutResult]] = set()
+        self._waiting: set[asyncio.Task[object]] = set()
         self._over = False
         self._failed: BaseException | None = None
         # One item for each answer. With millions of items in a list, the garbage collector would pause the load.
@@ -114,9 +117,9 @@ class PacedWrites:
     def _send(self, due: float) -> None:
         late_ms = (time.monotonic() - due) * 1000
         key = bulk.key_of(self._chance.randrange(self._records))
-        call = asyncio.get_running_loop().create_task(self._kv.put(key, self._chance.choice(self._values)))
+        call = asyncio.get_running_loop().create_task(self._put(key, self._chance.choice(self._values)))
 
-        def answered(call: asyncio.Task[PutResult]) -> None:
+        def answered(call: asyncio.Task[object]) -> None:
             self._waiting.discard(call)
             self._due.append(due)
             self._latency_ms.append((time.monotonic() - due) * 1000)
@@ -128,7 +131,7 @@ class PacedWrites:
         call.add_done_callback(answered)
 
 
-async def highest_rate(kv: Client, records: int, value_bytes: int, seconds: float) -> float:
+async def highest_rate(put: Put, records: int, value_bytes: int, seconds: float) -> float:
     """Return how many writes per second are answered at most."""
     chance = random.Random(1)
     values = [chance.randbytes(value_bytes) for _ in range(_VALUES)]
@@ -138,7 +141,7 @@ async def highest_rate(kv: Client, records: int, value_bytes: int, seconds: floa
     async def write() -> None:
         nonlocal done
         while time.monotonic() - began < seconds:
-            await kv.put(bulk.key_of(chance.randrange(records)), chance.choice(values))
+            await put(bulk.key_of(chance.randrange(records)), chance.choice(values))
             done += 1
 
     await asyncio.gather(*(write() for _ in range(_WRITERS_AT_MOST)))

@@ -72,10 +72,12 @@ def latency(steps: Sequence[Latencies]) -> Figure:
 
 
 def timeline(tail: Tail) -> Figure:
-    figure, axes = _milliseconds("The slowest write of each second", "seconds")
-    axes.plot([one.at_s for one in tail.slowest], [one.latency_ms for one in tail.slowest], linewidth=1)
-    axes.axhline(tail.bound_ms, color="gray", linestyle="--", label="bound of p99.9")
-    spans = [*(span for span, _ in tail.phases), *tail.jobs]
+    figure, axes = _milliseconds("The slowest write of each second, first round", "seconds")
+    first = tail.ours[0]
+    axes.plot([one.at_s for one in first.slowest], [one.latency_ms for one in first.slowest], linewidth=1)
+    if tail.etcd_p999_ms is not None:
+        axes.axhline(tail.etcd_p999_ms, color="gray", linestyle="--", label="etcd's p99.9")
+    spans = [*(span for span, _ in first.phases), *first.jobs]
     # Phases fill the whole height. Flushes and compactions are marks at the bottom.
     heights = {"backup": (0.0, 1.0), "join": (0.0, 1.0), "flush": (0.0, 0.03), "compaction": (0.03, 0.03)}
     for color, (name, height) in enumerate(heights.items(), 1):

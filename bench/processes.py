@@ -72,6 +72,11 @@ class Server:
     def output_tail(self) -> str:
         return "\n".join(self.output().splitlines()[-15:])
 
+    def kill(self) -> None:
+        """End the process at once, and wait for that."""
+        self._process.kill()
+        self.stop()
+
     def stop(self) -> None:
         """Ask the process to end, wait, and kill it if it does not. May be called twice."""
         if self._process.poll() is None:

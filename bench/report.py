@@ -23,6 +23,7 @@ from bench.websystem import Workload
 
 OURS = "kvstore (3 nodes)"
 GIVEN = "kvstore (at the given endpoints)"
+MET = {True: "yes", False: "NO", None: "not measured"}
 _WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000", *Workload)
 
 
@@ -34,7 +35,7 @@ def thresholds(measurements: Sequence[Measurement]) -> tuple[Threshold, ...]:
     ]
     return (
         threshold(
-            "puts at 256 connections, as a multiple of etcd's (JSON gateway)",
+            "puts at 256 connections, as a multiple of etcd's",
             median_per_second(pick(measurements, OURS, "put", 256)),
             median_per_second(pick(measurements, etcd.SYSTEM, "put", 256)),
             "/s",
@@ -48,7 +49,7 @@ def thresholds(measurements: Sequence[Measurement]) -> tuple[Threshold, ...]:
             at_least=4.0,
         ),
         threshold(
-            "p50 of a put at one connection, as a share of etcd's (JSON gateway)",
+            "p50 of a put at one connection, as a share of etcd's",
             median_p50_ms(pick(measurements, OURS, "put", 1)),
             median_p50_ms(pick(measurements, etcd.SYSTEM, "put", 1)),
             "ms",

@@ -60,7 +60,7 @@ _ROWS = (
     _Row("linearizable get, 64 connections", "get", 64, (etcd.SYSTEM,)),
     _Row("order of one hot product, 64 connections", "order-hot", 64, (postgres.SYSTEM,), postgres.TRANSACTIONS),
     _Row("order over 1,000 products, 64 connections", "order-1000", 64, (postgres.SYSTEM,)),
-    _Row("put, 64 connections of 16 in flight", "put", 64, pipeline=16),
+    _Row("put, 64 connections of 16 in flight", "put", 64, (etcd.SYSTEM,), pipeline=16),
     _Row("`POST /v1/orders`, one hot product", Workload.ORDERS, http.CONNECTIONS, (fastapi.SYSTEM,)),
     _Row("`GET /user/{id}`", Workload.USERS, http.CONNECTIONS, tuple(map(flask.system_name, flask.WORKER_CLASSES))),
 )
@@ -76,7 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--peers", type=some_of(peers), default=",".join(peers), help="some of %(default)s; or none")
     add("--rounds", type=between(1, 100), help="how often each system is measured (default: 3; quick: 1)")
     add("--window", type=between(1, 60), help="seconds measured for each figure (default: 10; quick: 2)")
-    add("--minutes", type=between(0.05, 120, float), help="length of the tail (default: 10; quick: 1)")
+    add("--seconds", type=between(1, 7200), help="length of the tail's steady phase (default: 120; quick: 20)")
     add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add("--from-json", type=Path, metavar="FILE", help="do not measure; draw the report again from its report.json")
@@ -115,9 +115,14 @@ def _measure(options: argparse.Namespace, console: Console) -> Iterator[Summary]
     }
     stores = core.Options(peers=tuple(name for name in _STORES if name in options.peers), **shared)
     services = http.Options(peers=tuple(name for name in _SERVICES if name in options.peers), **shared)
-    writes = tail.Options(minutes=1, records=20_000) if options.quick else tail.Options()
+    writes = tail.Options(steady_s=20, records=20_000) if options.quick else tail.Options()
     writes = msgspec.structs.replace(
-        writes, minutes=options.minutes or writes.minutes, most_s=2 * window_s, scratch=options.scratch
+        writes,
+        rounds=stores.rounds,
+        steady_s=options.seconds or writes.steady_s,
+        most_s=2 * window_s,
+        with_etcd="etcd" in options.peers,
+        scratch=options.scratch,
     )
     summary = Summary(commit=_commit(), store=core.run(stores, console))
     yield summary
@@ -156,8 +161,9 @@ def overview(summary: Summary) -> str:
     )
     rows = [cells for row in _ROWS if (cells := _cells(row, summary))]
     if (long_run := summary.long_run) is not None:
-        name = f"put at half load for {long_run.phases[-1][0].end_s:.0f} s, with backup and join, p99.9"
-        rows.append((name, f"{number(long_run.overall.p999_ms)} ms", "", ""))
+        for one in long_run.thresholds[:3]:
+            peer = f"{etcd.SYSTEM}: {number(one.theirs)} ms" if one.theirs else ""
+            rows.append((f"{long_run.rate:,.0f} puts/s, {one.name}", f"{number(one.ours)} ms", peer, number(one.ratio)))
     return f"{textwrap.fill(origin, 120)}\n\n{markdown.table(('', 'kvstore', 'peer', 'ratio'), rows)}"
 
 
@@ -190,10 +196,10 @@ def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
     yield overview(summary)
     yield f"The command was `{summary.store.command}`. `bench/README.md` explains each figure."
     thresholds = summary.store.thresholds + (summary.services.thresholds if summary.services else ())
-    words = {True: "yes", False: "NO", None: "not measured"}
+    thresholds += summary.long_run.thresholds if summary.long_run else ()
     yield markdown.table(
         ("threshold", "is", "required", "met"),
-        [(one.name, number(one.ratio), one.required, words[one.met]) for one in thresholds],
+        [(one.name, number(one.ratio), one.required, report.MET[one.met]) for one in thresholds],
     )
     sections = [
         ("Throughput over connections", "throughput.svg", plots.throughput(merged), ""),

@@ -1,7 +1,8 @@
-"""`python -m bench tail`: how slow are the slowest writes, while the cluster also does its other work?
+"""`python -m bench tail`: how slow are the slowest writes, beside etcd's, and while the cluster does its other work?
 
-Writes come at half of the highest rate, in an open loop (`paced.py`). A backup begins after one third of the time, and
-a fourth node joins after two thirds. Flushes and compactions come by themselves; RocksDB's own log tells when.
+Writes come at a third of our highest rate, in an open loop (`paced.py`). After a steady phase a backup is taken, and
+then a fourth node joins. Flushes and compactions come by themselves; RocksDB's own log tells when. etcd gets the same
+records, and the steady phase with the same writes. Each round starts both anew, and they take turns to be first.
 
 `over_load` uses the same cluster and the same writes at several rates, for a plot of `python -m bench report`.
 """
@@ -13,32 +14,43 @@ import asyncio
 import gc
 import json
 import math
+import random
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 import uvloop
 from msgspec import Struct
 from rich.console import Console
 
 import kvstore
-from bench import bounds, bulk, join, machine, markdown, paced, workloads
-from bench.arguments import between
+from bench import bounds, bulk, join, load, markdown, paced, workloads
+from bench.arguments import between, some_of
 from bench.cluster import environment
+from bench.load import Load, Point
 from bench.markdown import number
 from bench.nodes import Nodes
 from bench.paced import Latencies, PacedWrites
+from bench.peers import etcd, etcd_grpc
+from bench.peers.peer import Durations
 from bench.processes import Server
-from bench.results import BenchError
+from bench.report import MET, OURS, noise, threshold
+from bench.results import BenchError, Measurement, Threshold, median_p50_ms
+from bench.workloads import Kind
 from kvstore import Client, KvError, Refused
 
-# The bound of p99.9. The second one is for a machine whose Python is at least SLOW times slower than usual.
-P999_MS, SLOW_P999_MS, SLOW = 25.0, 60.0, 5
-# A convention: about the result of `machine.loop_ns` with Python 3.11 on a current server.
-USUAL_LOOP_NS = 25.0
+STEADY, BACKUP, JOIN = "steady", "backup", "join"
+# During a backup or a join, our p99.9 may be this many times etcd's in the steady phase.
+_BUSY_RATIO = 3.0
+# No phase counts the first writes, or those between the backup and the join.
+_SETTLE_S = 2.0
+_SINGLE_KEYS = 2000  # as in `python -m bench core`
+_ONE_CONNECTION = Point(kind=Kind.PUT, connections=1)
 # The rates of `over_load`, as shares of the highest rate.
 _SHARES = (0.1, 0.25, 0.5, 0.75, 0.9)
 _WORST_MOMENTS = 10
@@ -46,13 +58,20 @@ _LOOK_S = 0.1
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """`most_s`: the time to find the highest rate. `rate`: writes per second; 0 means half of the highest rate."""
+    """The options of the command line.
 
-    minutes: float = 10.0
+    - `steady_s`: the length of the steady phase. `single_s`: that of the puts at one connection.
+    - `most_s`: the time to find the highest rate. `rate`: writes per second; 0 means a third of the highest rate.
+    """
+
+    rounds: int = 3
+    steady_s: float = 120.0
+    single_s: float = 5.0
     records: int = 500_000
     value_bytes: int = workloads.VALUE_BYTES
     most_s: float = 20.0
-    rate: int = 0
+    rate: float = 0
+    with_etcd: bool = True
     scratch: Path | None = None
 
 
@@ -65,15 +84,10 @@ class Span(Struct, frozen=True):
     node: str = ""
 
 
-class Tail(Struct, frozen=True, kw_only=True):
-    """The result. `jobs` are the flushes and compactions. `slowest` holds the slowest write of each second."""
+class Round(Struct, frozen=True, kw_only=True):
+    """One round of ours. `jobs` are the flushes and compactions. `slowest` holds the slowest write of each second."""
 
-    started: str
-    loop_ns: float
-    records: int
-    value_bytes: int
-    most_per_second: float
-    overall: Latencies
+    single: Measurement
     phases: list[tuple[Span, Latencies]]
     jobs: list[Span]
     slowest: list[paced.Write]
@@ -83,52 +97,111 @@ class Tail(Struct, frozen=True, kw_only=True):
     snapshot_bytes: int
     history_compacted: bool
 
-    @property
-    def bound_ms(self) -> float:
-        return SLOW_P999_MS if self.loop_ns >= SLOW * USUAL_LOOP_NS else P999_MS
-
-    @property
-    def verdict(self) -> str:
-        if self.overall.p999_ms > self.bound_ms:
-            return "NOT MET"
-        return "met" if self.count("compaction") else "not proven, because the run was too short for a compaction"
-
     def count(self, name: str) -> int:
         return sum(job.name == name for job in self.jobs)
 
 
+class EtcdRound(Struct, frozen=True, kw_only=True):
+    single: Measurement
+    steady: Latencies
+
+
+class Tail(Struct, frozen=True, kw_only=True):
+    """The result. `most_per_second` is None if the rate was given."""
+
+    started: str
+    records: int
+    value_bytes: int
+    most_per_second: float | None
+    rate: float
+    ours: list[Round]
+    etcd: list[EtcdRound]
+
+    def p999_ms(self, phase: str) -> float:
+        """Return our p99.9 in a phase: the median of the rounds."""
+        return median(seen.p999_ms for one in self.ours for span, seen in one.phases if span.name == phase)
+
+    @property
+    def etcd_p999_ms(self) -> float | None:
+        return median(one.steady.p999_ms for one in self.etcd) if self.etcd else None
+
+    @property
+    def thresholds(self) -> tuple[Threshold, ...]:
+        theirs = self.etcd_p999_ms
+        singles = median_p50_ms([one.single for one in self.ours]), median_p50_ms([one.single for one in self.etcd])
+        return (
+            threshold("p99.9 of steady puts", self.p999_ms(STEADY), theirs, "ms", at_most=1.0),
+            threshold("p99.9 during a backup (etcd: steady)", self.p999_ms(BACKUP), theirs, "ms", at_most=_BUSY_RATIO),
+            threshold("p99.9 during a join (etcd: steady)", self.p999_ms(JOIN), theirs, "ms", at_most=_BUSY_RATIO),
+            threshold("p50 of a put at one connection", *singles, "ms", at_most=1.0),
+        )
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add, usual = parser.add_argument, Options()
-    add("--minutes", type=between(0.05, 120, float), default=usual.minutes, help="to write for (default: %(default)s)")
+    add("--rounds", type=between(1, 100), default=usual.rounds, help="of each system (default: %(default)s)")
+    add("--seconds", type=between(1, 7200), default=usual.steady_s, help="of the steady phase (default: %(default)s)")
+    add("--single", type=between(1, 60), default=usual.single_s, help="seconds at one connection (%(default)s)")
     add("--records", type=between(1, 10**8), default=usual.records, help="in the store (default: %(default)s)")
     add("--value-bytes", type=between(1, 200_000), default=usual.value_bytes, help="per value (default: %(default)s)")
     add("--most", type=between(1, 600), default=usual.most_s, help="seconds to find the highest rate (%(default)s)")
-    add("--rate", type=between(10, 10**6), default=0, help="writes per second (default: half of the highest rate)")
+    add("--rate", type=between(10, 10**6), default=0, help="writes per second (default: a third of the highest rate)")
+    add("--peers", type=some_of(["etcd"]), default="etcd", help="etcd or none (default: %(default)s)")
     add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure and print. Return 0 if the bound is met, otherwise 1. Raises BenchError."""
+    """Measure and print. Return 1 if a threshold is not met, otherwise 0. Raises BenchError."""
     asked = Options(
-        minutes=options.minutes,
+        rounds=options.rounds,
+        steady_s=options.seconds,
+        single_s=options.single,
         records=options.records,
         value_bytes=options.value_bytes,
         most_s=options.most,
         rate=options.rate,
+        with_etcd=bool(options.peers),
         scratch=options.scratch,
     )
     result = measure(asked, console)
     console.out(f"\n{describe(result)}", highlight=False)
     bounds.write_json(options.json, result, console)
-    return 0 if result.verdict == "met" else 1
+    return 1 if any(one.met is False for one in result.thresholds) else 0
 
 
 def measure(options: Options, console: Console) -> Tail:
-    """Start a cluster, and write to it through all phases. Raises BenchError."""
-    loop_ns = machine.loop_ns()
-    with _filled(options, console) as (cluster, scratch):
-        return uvloop.run(_measure(cluster, scratch / "backup", loop_ns, options, console))
+    """Measure all rounds. Our first round finds the rate for all. Raises BenchError."""
+    if options.with_etcd and options.value_bytes > etcd.VALUE_BYTES_MAX:
+        raise BenchError(f"etcd is loaded with values of at most {etcd.VALUE_BYTES_MAX:,} bytes. Add `--peers none`")
+    durations = Durations(_SINGLE_KEYS, 1.0, options.single_s)
+    peer = etcd.Etcd(durations) if options.with_etcd else None
+    started = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+    most, rate = None, options.rate
+    ours, theirs = [], []
+    for turn in range(options.rounds):
+        for is_ours in (False, True) if turn % 2 else (True, False):
+            if is_ours:
+                console.out(f"round {turn + 1}: kvstore", highlight=False)
+                with _started(options) as (cluster, scratch):
+                    single = _single(cluster, durations, scratch)
+                    _fill(cluster, options, console)
+                    if not rate:
+                        most = uvloop.run(_highest_rate(cluster, options, console))
+                        rate = most / 3
+                    ours.append(uvloop.run(_our_round(cluster, scratch / "backup", single, rate, options, console)))
+            elif peer is not None:
+                console.out(f"round {turn + 1}: etcd", highlight=False)
+                theirs.append(_etcd_round(peer, rate, options))
+    return Tail(
+        started=started,
+        records=options.records,
+        value_bytes=options.value_bytes,
+        most_per_second=most,
+        rate=rate,
+        ours=ours,
+        etcd=theirs,
+    )
 
 
 def over_load(options: Options, window_s: float, console: Console) -> list[Latencies]:
@@ -136,10 +209,11 @@ def over_load(options: Options, window_s: float, console: Console) -> list[Laten
 
     async def steps(cluster: Nodes) -> list[Latencies]:
         found = []
-        async with _writer(cluster, options, console) as (kv, most):
+        most = await _highest_rate(cluster, options, console)
+        async with _client(cluster) as kv:
             for share in _SHARES:
                 begin = time.monotonic()
-                writes = PacedWrites(kv, share * most, options.records, options.value_bytes)
+                writes = PacedWrites(kv.put, share * most, options.records, options.value_bytes)
                 await asyncio.sleep(window_s)
                 await writes.end()
                 try:
@@ -149,18 +223,18 @@ def over_load(options: Options, window_s: float, console: Console) -> list[Laten
                     break
         return found
 
-    with _filled(options, console) as (cluster, _):
+    with _started(options) as (cluster, _):
+        _fill(cluster, options, console)
         return uvloop.run(steps(cluster))
 
 
 @contextmanager
-def _filled(options: Options, console: Console) -> Iterator[tuple[Nodes, Path]]:
-    """Yield three nodes that hold the records, and a temporary directory."""
+def _started(options: Options) -> Iterator[tuple[Nodes, Path]]:
+    """Yield three new nodes, and a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         cluster, scratch = Nodes(), Path(name).resolve()
         try:
             cluster.start(scratch)
-            bulk.load_shown(",".join(cluster.endpoints), 0, options.records, options.value_bytes, console)
             yield cluster, scratch
         except KvError as error:
             raise BenchError(f"a request failed: {error}") from error
@@ -168,45 +242,91 @@ def _filled(options: Options, console: Console) -> Iterator[tuple[Nodes, Path]]:
             cluster.stop()
 
 
-@asynccontextmanager
-async def _writer(cluster: Nodes, options: Options, console: Console) -> AsyncIterator[tuple[Client, float]]:
-    """Yield a client, and the most writes per second that it reaches."""
-    # Hide all imported modules from the garbage collector. A pause to look at them would count as latency.
+def _single(cluster: Nodes, durations: Durations, scratch: Path) -> Measurement:
+    """Measure puts at one connection, as `python -m bench core` does."""
+    cluster.prepare(workloads.preparation(durations.keys))
+    settings = Load(
+        keys=durations.keys, warmup_s=durations.warmup_s, window_s=durations.window_s, generators=1, scratch=scratch
+    )
+    return load.measure(OURS, cluster.leader, cluster.pids, _ONE_CONNECTION, settings, 0)
+
+
+def _fill(cluster: Nodes, options: Options, console: Console) -> None:
+    bulk.load_shown(",".join(cluster.endpoints), 0, options.records, options.value_bytes, console)
+
+
+@contextmanager
+def _frozen() -> Iterator[None]:
+    """Hide all objects that exist now from the garbage collector. A pause to look at them would count as latency."""
     gc.freeze()
     try:
-        async with kvstore.connect(",".join(cluster.endpoints), timeout_s=paced.ANSWER_S) as kv:
-            most = await paced.highest_rate(kv, options.records, options.value_bytes, options.most_s)
-            console.print(f"at most {most:,.0f} writes/s", highlight=False)
-            await asyncio.sleep(options.most_s / 4)  # the nodes finish the work that the highest rate has caused
-            yield kv, most
+        yield
     finally:
         gc.unfreeze()
 
 
-async def _measure(cluster: Nodes, backup: Path, loop_ns: float, options: Options, console: Console) -> Tail:
-    async with _writer(cluster, options, console) as (kv, most):
+@asynccontextmanager
+async def _client(cluster: Nodes) -> AsyncIterator[Client]:
+    with _frozen():
+        async with kvstore.connect(",".join(cluster.endpoints), timeout_s=paced.ANSWER_S) as kv:
+            yield kv
+
+
+async def _highest_rate(cluster: Nodes, options: Options, console: Console) -> float:
+    async with _client(cluster) as kv:
+        most = await paced.highest_rate(kv.put, options.records, options.value_bytes, options.most_s)
+    console.print(f"at most {most:,.0f} writes/s", highlight=False)
+    await asyncio.sleep(options.most_s / 4)  # the nodes finish the work that the highest rate has caused
+    return most
+
+
+def _etcd_round(peer: etcd.Etcd, rate: float, options: Options) -> EtcdRound:
+    async def steady() -> Latencies:
+        async def put(key: bytes, value: bytes) -> None:
+            await call(etcd_grpc.put(key, value))
+
+        async with etcd_grpc.connect(peer.leader, etcd_grpc.PUT, paced.ANSWER_S) as call:
+            begin = time.monotonic() + _SETTLE_S
+            writes = PacedWrites(put, rate, options.records, options.value_bytes)
+            await asyncio.sleep(_SETTLE_S + options.steady_s)
+            await writes.end()
+        return writes.between(begin, begin + options.steady_s)
+
+    with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
+        try:
+            peer.start(Path(name))
+            single = peer.measure_one(_ONE_CONNECTION)
+            value = partial(random.Random(0).randbytes, options.value_bytes)
+            peer.fill(((bulk.key_of(one), value()) for one in range(options.records)), options.value_bytes)
+            before = peer.revision()
+            with _frozen():
+                seen = uvloop.run(steady())
+            peer.check(before, seen.writes)
+        finally:
+            peer.stop()
+    return EtcdRound(single=single, steady=seen)
+
+
+async def _our_round(
+    cluster: Nodes, backup: Path, single: Measurement, rate: float, options: Options, console: Console
+) -> Round:
+    async with _client(cluster) as kv:
         leader, term = cluster.look(cluster.find_leader()), cluster.term()
         began, began_clock = time.monotonic(), time.time()
-        writes = PacedWrites(kv, options.rate or most / 2, options.records, options.value_bytes)
+        writes = PacedWrites(kv.put, rate, options.records, options.value_bytes)
         try:
-            phases = await _phases(cluster, backup, began, options.minutes * 60, console)
+            phases = await _phases(cluster, backup, began, options.steady_s, console)
         finally:
             await writes.end()
         history_compacted = await _is_compacted(kv, leader.revision)
-    length_s = phases[-1].end_s
-    return Tail(
-        started=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(began_clock)),
-        loop_ns=loop_ns,
-        records=options.records,
-        value_bytes=options.value_bytes,
-        most_per_second=most,
-        overall=writes.between(began, began + length_s),
+    return Round(
+        single=single,
         phases=[(one, writes.between(began + one.begin_s, began + one.end_s)) for one in phases],
         jobs=[
             job
             for address, name in cluster.names.items()
             for log in _rocksdb_logs(cluster.data(address))
-            for job in jobs_in(log, name, began_clock, length_s)
+            for job in jobs_in(log, name, began_clock, phases[-1].end_s)
         ],
         slowest=writes.slowest_by_second(),
         leader=leader.name,
@@ -217,30 +337,30 @@ async def _measure(cluster: Nodes, backup: Path, loop_ns: float, options: Option
     )
 
 
-async def _phases(cluster: Nodes, backup: Path, began: float, length_s: float, console: Console) -> list[Span]:
-    """Take the backup and add the node, each at its time. If they are slow, the run becomes longer."""
+async def _phases(cluster: Nodes, backup: Path, began: float, steady_s: float, console: Console) -> list[Span]:
+    """Wait, take the backup, and add the node. Return these three phases."""
     phases: list[Span] = []
 
-    def ended(name: str) -> None:
-        phases.append(Span(name, phases[-1].end_s if phases else 0.0, time.monotonic() - began))
+    @contextmanager
+    def phase(name: str) -> Iterator[None]:
+        begin_s = time.monotonic() - began
+        yield
+        phases.append(Span(name, begin_s, time.monotonic() - began))
         console.out(f"{phases[-1].end_s:.0f} s: end of the phase '{name}'", highlight=False)
 
-    async def wait(name: str, until_s: float) -> None:
-        await asyncio.sleep(max(1.0, began + until_s - time.monotonic()))
-        ended(name)
-
-    await wait("three nodes", length_s / 3)
-    await _back_up(cluster, backup)
-    ended("backup")
-    await wait("after the backup", length_s * 2 / 3)
+    await asyncio.sleep(_SETTLE_S)
+    with phase(STEADY):
+        await asyncio.sleep(steady_s)
+    with phase(BACKUP):
+        await _back_up(cluster, backup)
+    await asyncio.sleep(_SETTLE_S)
     await asyncio.to_thread(cluster.find_leader)
     joining = join.Joining(cluster, 2 * join.JOINED_S, console)
     try:
-        await asyncio.to_thread(joining.watch)
+        with phase(JOIN):
+            await asyncio.to_thread(joining.watch)
     finally:
         joining.stop()
-    ended("join")
-    await wait("four nodes", length_s)
     return phases
 
 
@@ -301,31 +421,49 @@ def latency_table(first: str, rows: Sequence[tuple[str, Latencies]]) -> str:
 
 
 def describe(tail: Tail) -> str:
-    """Return the result in Markdown."""
-    phases = [(f"{span.name}, {span.begin_s:.0f} to {span.end_s:.0f} s", seen) for span, seen in tail.phases]
-    worst = sorted(tail.slowest, key=lambda write: -write.latency_ms)[:_WORST_MOMENTS]
+    """Return the result in Markdown. It ends with the thresholds."""
+    phases = [
+        (f"kvstore {turn}, {span.name}, {span.end_s - span.begin_s:.0f} s", seen)
+        for turn, one in enumerate(tail.ours, 1)
+        for span, seen in one.phases
+    ]
+    phases += [(f"etcd {turn}, {STEADY}", one.steady) for turn, one in enumerate(tail.etcd, 1)]
+    moments = [(write, turn, one) for turn, one in enumerate(tail.ours, 1) for write in one.slowest]
+    worst = sorted(moments, key=lambda moment: -moment[0].latency_ms)[:_WORST_MOMENTS]
+    most = f", a third of our highest rate of {tail.most_per_second:,.0f}/s" if tail.most_per_second else ""
+    singles = [one.single for one in tail.ours] + [one.single for one in tail.etcd]
     parts = (
-        f"{tail.started}: {tail.overall.per_second:,.0f} writes/s of at most {tail.most_per_second:,.0f}/s, "
-        f"to {tail.records:,} records with values of {tail.value_bytes:,} bytes.",
-        latency_table("phase", [("whole run", tail.overall), *phases]),
-        f"- RocksDB, all nodes together: {tail.count('flush')} flushes, {tail.count('compaction')} compactions.\n"
-        f"- The history was {'' if tail.history_compacted else 'not '}compacted beyond the start of the run.\n"
-        f"- Backup: {tail.backup_bytes / 1e6:,.1f} MB. Snapshot to the new node: {tail.snapshot_bytes / 1e6:,.1f} MB.\n"
-        f"- Leader at the start: {tail.leader}. Elections: {tail.elections}.",
-        markdown.table(
-            ("worst moments, at s", "latency ms", "of it before sending", "meanwhile"),
-            [(f"{one.at_s:.2f}", number(one.latency_ms), number(one.late_ms), _meanwhile(tail, one)) for one in worst],
+        f"{tail.started}: {tail.rate:,.0f} writes/s{most}, "
+        f"to {tail.records:,} records with values of {tail.value_bytes:,} bytes. {noise(singles)}".strip(),
+        latency_table("system and round, phase", phases),
+        "\n".join(
+            f"- Round {turn}: {one.count('flush')} flushes and {one.count('compaction')} compactions on all nodes. "
+            f"The history was {'' if one.history_compacted else 'not '}compacted. "
+            f"Backup {one.backup_bytes / 1e6:,.1f} MB, snapshot {one.snapshot_bytes / 1e6:,.1f} MB. "
+            f"Leader {one.leader}, {one.elections} elections."
+            for turn, one in enumerate(tail.ours, 1)
         ),
-        f"A turn of a plain Python loop takes {tail.loop_ns:.0f} ns here, {tail.loop_ns / USUAL_LOOP_NS:.1f} times the "
-        f"usual {USUAL_LOOP_NS:g} ns. So the bound is {tail.bound_ms:g} ms.\n"
-        f"p99.9 is {number(tail.overall.p999_ms)} ms: {tail.verdict}.",
+        markdown.table(
+            ("worst moments: round", "at s", "latency ms", "of it before sending", "meanwhile"),
+            [
+                (str(turn), f"{write.at_s:.2f}", number(write.latency_ms), number(write.late_ms), _during(one, write))
+                for write, turn, one in worst
+            ],
+        ),
+        markdown.table(
+            ("median of the rounds", "kvstore ms", "etcd ms", "ratio", "required", "met"),
+            [
+                (one.name, *map(number, (one.ours, one.theirs, one.ratio)), one.required, MET[one.met])
+                for one in tail.thresholds
+            ],
+        ),
     )
     return "\n\n".join(parts)
 
 
-def _meanwhile(tail: Tail, write: paced.Write) -> str:
+def _during(one: Round, write: paced.Write) -> str:
     return ", ".join(
         f"{span.name} on {span.node}" if span.node else span.name
-        for span in (*(phase for phase, _ in tail.phases), *tail.jobs)
+        for span in (*(phase for phase, _ in one.phases), *one.jobs)
         if span.begin_s <= write.at_s + write.latency_ms / 1000 and write.at_s <= span.end_s
     )

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from functools import cache
 
+from bench.peers import etcd_grpc
 from kvstore.protocol import codec
 from kvstore.protocol.model import Add, Mutation, Put, Range, Txn
 
@@ -75,16 +76,28 @@ def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes
     `run` is the number of this run on the same store. It keeps the order ids of two runs apart, as long as `run` and
     `connection` stay below 10,000.
     """
-    shuffle = random.Random(connection).shuffle
     if kind in (Kind.ORDER_HOT, Kind.ORDER_MANY):
         products = [0] if kind is Kind.ORDER_HOT else list(range(PRODUCTS))
-        shuffle(products)
+        random.Random(connection).shuffle(products)
         return _orders([_order_parts(product) for product in products], b"%04d/%04d" % (connection, run))
-    numbers = list(range(keys))
-    shuffle(numbers)
+    numbers = _shuffled(keys, connection)
     if kind is Kind.PUT:
         return _cycle([codec.encode_request(Put(key_of(number), value_of(number))) for number in numbers])
     return _cycle([codec.encode_request(Range(key_of(number))) for number in numbers])
+
+
+def etcd_requests(kind: Kind, keys: int, connection: int) -> Iterator[bytes]:
+    """Yield the same puts or gets as `requests`, encoded for etcd."""
+    numbers = _shuffled(keys, connection)
+    if kind is Kind.PUT:
+        return _cycle([etcd_grpc.put(key_of(number), value_of(number)) for number in numbers])
+    return _cycle([etcd_grpc.get(key_of(number)) for number in numbers])
+
+
+def _shuffled(keys: int, connection: int) -> list[int]:
+    numbers = list(range(keys))
+    random.Random(connection).shuffle(numbers)
+    return numbers
 
 
 def _cycle(encoded: list[bytes]) -> Iterator[bytes]:

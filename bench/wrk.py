@@ -1,6 +1,6 @@
 """Runs wrk, a load generator for HTTP, with a Lua script that prints one line at the end.
 
-The script makes the requests and checks the answers; see `etcd.lua` and `http.lua`. wrk counts in whole seconds. It has
+The script makes the requests and checks the answers; see `http.lua`. wrk counts in whole seconds. It has
 one thread, because the servers need the cores more.
 """
 

@@ -1,33 +1,42 @@
-"""etcd: three nodes on loopback with default settings, so they sync every write. wrk loads them over the JSON gateway.
+"""etcd: three nodes on loopback that sync every write. They are loaded over gRPC, which is etcd's fastest interface.
 
-The gateway is etcd's HTTP interface. It is slower than gRPC, so the figures are always named "etcd (JSON gateway,
-wrk)". The load goes to the leader, as with kvstore.
+The load goes to the leader. It comes from the same generator as ours, with the same keys and values.
 """
 
 from __future__ import annotations
 
-import base64
-import json
+import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 
 import msgspec
+import uvloop
 from msgspec import Struct, field
 
-from bench import machine, workloads
+from bench import load, workloads
+from bench.load import Load, Point
+from bench.peers import etcd_grpc
 from bench.peers.peer import Durations
 from bench.processes import Server, free_ports, require, run_tool, wait_until
 from bench.results import BenchError, Measurement
-from bench.wrk import Wrk
+from bench.workloads import Kind
 
-SYSTEM = "etcd (JSON gateway, wrk)"
+SYSTEM = "etcd (3 nodes, gRPC)"
 NODES = 3
-_SCRIPT = Path(__file__).with_name("etcd.lua")
+# The largest value that fits into one message of our client, with room for its key.
+VALUE_BYTES_MAX = 16_000
+# etcd keeps all history unless it is told otherwise, which saves it work. This is the largest quota that it advises.
+_QUOTA_BYTES = 8 << 30
+# `fill` keeps this many transactions in flight. Each has at most 128 operations, which is etcd's limit.
+_FILLERS, _TXN_PUTS = 32, 128
+_FILL_ANSWER_S = 60.0
 
 
 class _Header(Struct, frozen=True):
     member_id: int
+    revision: int
 
 
 class _Status(Struct, frozen=True):
@@ -47,11 +56,12 @@ class Etcd:
         self._durations = durations
         self._etcd = require("etcd", "etcd")
         self._etcdctl = require("etcd", "etcdctl")
-        self._wrk = Wrk("etcd")
         self._servers: list[Server] = []
-        self._leader_url = ""
+        self._addresses: list[str] = []
+        self.leader = ""
 
     def start(self, scratch: Path) -> None:
+        self._scratch = scratch
         ports = free_ports(2 * NODES)
         clients, peers = ports[:NODES], ports[NODES:]
         names = [f"e{turn + 1}" for turn in range(NODES)]
@@ -65,78 +75,85 @@ class Etcd:
             command += ["--listen-peer-urls", f"http://127.0.0.1:{peer}"]
             command += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
             command += ["--initial-cluster", cluster, "--initial-cluster-token", "bench"]
+            command += ["--quota-backend-bytes", str(_QUOTA_BYTES)]
             self._servers.append(Server(f"etcd {name}", command, scratch / f"{name}.log", environment=environment))
-        urls = [f"http://127.0.0.1:{port}" for port in clients]
-        self._leader_url = wait_until("etcd to elect a leader", lambda: self._find_leader(urls), self._servers)
-        self._write_bodies(scratch)
-        # Write the keys before they are read. This also warms up the empty store.
-        self._load("put", 64, max(1.0, self._durations.warmup_s))
+        self._addresses = [f"127.0.0.1:{port}" for port in clients]
+        self.leader = wait_until("etcd to elect a leader", self._find_leader, self._servers)
+        numbers = range(self._durations.keys)
+        self.fill(((workloads.key_of(one), workloads.value_of(one)) for one in numbers), workloads.VALUE_BYTES)
 
     def stop(self) -> None:
         for server in self._servers:
-            server.stop()
+            server.kill()  # a leader that is asked to end waits seconds for a successor
         self._servers.clear()
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
-        for workload, connections in (("put", 1), ("put", 256)):
-            yield self.measure_one(workload, connections)
+        points = [(Kind.PUT, 1, 1), (Kind.PUT, 256, 1)]
         if everything:
-            for workload, connections in (("put", 64), ("get", 1), ("get", 64)):
-                yield self.measure_one(workload, connections)
+            points += [(Kind.PUT, 64, 1), (Kind.PUT, 64, 16), (Kind.GET, 1, 1), (Kind.GET, 64, 1), (Kind.GET, 64, 16)]
+        for kind, connections, pipeline in points:
+            yield self.measure_one(Point(kind=kind, connections=connections, pipeline=pipeline))
 
-    def measure_one(self, workload: str, connections: int) -> Measurement:
-        self._load(workload, connections, self._durations.warmup_s)
-        return self._load(workload, connections, self._durations.window_s)
+    def measure_one(self, point: Point) -> Measurement:
+        """Load one point of `put` or `get`. Raises BenchError."""
+        settings = Load(
+            keys=self._durations.keys,
+            warmup_s=self._durations.warmup_s,
+            window_s=self._durations.window_s,
+            generators=self._durations.generators,
+            scratch=self._scratch,
+            is_etcd=True,
+        )
+        pids = [server.pid for server in self._servers]
+        leader = pids.pop(self._addresses.index(self.leader))
+        before = self.revision()
+        measured = load.measure(SYSTEM, self.leader, {"leader": [leader], "followers": pids}, point, settings, 0)
+        self.check(before, measured.operations if point.kind is Kind.PUT else 0)
+        return measured
 
-    def _find_leader(self, urls: list[str]) -> str | None:
-        """Return the leader's URL once all nodes agree on it. Until all nodes are up, etcdctl fails."""
+    def fill(self, records: Iterable[tuple[bytes, bytes]], value_bytes: int) -> None:
+        """Write the keys and values in transactions. Raises BenchError."""
+        puts = (etcd_grpc.put(key, value) for key, value in records)
+        each = min(_TXN_PUTS, etcd_grpc.MESSAGE_BYTES_MAX // (value_bytes + 40))  # 40: a key and the fields' heads
+
+        async def write_all() -> None:
+            async def write() -> None:
+                while message := etcd_grpc.txn(islice(puts, each)):
+                    await call(message)
+
+            async with etcd_grpc.connect(self.leader, etcd_grpc.TXN, _FILL_ANSWER_S) as call:
+                await asyncio.gather(*(write() for _ in range(_FILLERS)))
+
+        uvloop.run(write_all())
+
+    def revision(self) -> int:
+        """Return the store's revision, as etcd's own tool reads it. Each put raises it by one. Raises BenchError."""
+        return max(node.status.header.revision for node in self._nodes())
+
+    def check(self, revision_before: int, puts: int) -> None:
+        """Raise BenchError if a node has ended, the leader has changed, or etcd has stored fewer puts than counted."""
+        for server in self._servers:
+            server.check()
+        if self._find_leader() != self.leader:
+            raise BenchError("etcd's leader changed during the run")
+        if (stored := self.revision() - revision_before) < puts:
+            raise BenchError(f"{puts:,} puts were counted, but etcd's revision has grown by only {stored:,}")
+
+    def _nodes(self) -> list[_Node]:
+        printed = run_tool(
+            [self._etcdctl, "--endpoints", ",".join(self._addresses), "endpoint", "status", "--write-out", "json"],
+            environment={**os.environ, "ETCDCTL_API": "3"},
+            timeout_s=20.0,
+        )
+        return msgspec.json.decode(printed, type=list[_Node])
+
+    def _find_leader(self) -> str | None:
+        """Return the leader's address once all nodes agree on it."""
         try:
-            printed = run_tool(
-                [self._etcdctl, "--endpoints", ",".join(urls), "endpoint", "status", "--write-out", "json"],
-                environment={**os.environ, "ETCDCTL_API": "3"},
-                timeout_s=20.0,
-            )
-        except BenchError:
+            nodes = self._nodes()
+        except BenchError:  # etcdctl fails until all nodes are up
             return None
-        nodes = msgspec.json.decode(printed, type=list[_Node])
         leaders = {node.status.leader for node in nodes}
         if len(nodes) < NODES or len(leaders) != 1 or 0 in leaders:
             return None
         return next(node.endpoint for node in nodes if node.status.header.member_id in leaders)
-
-    def _write_bodies(self, scratch: Path) -> None:
-        """Write one request body per line. wrk's script reads them, so it need not encode anything during the load."""
-        puts, gets = [], []
-        for number in range(self._durations.keys):
-            key = base64.b64encode(workloads.key_of(number)).decode()
-            value = base64.b64encode(workloads.value_of(number)).decode()
-            puts.append(json.dumps({"key": key, "value": value}))
-            gets.append(json.dumps({"key": key}))
-        self._bodies = {"put": scratch / "put-bodies", "get": scratch / "get-bodies"}
-        self._bodies["put"].write_text("\n".join(puts) + "\n")
-        self._bodies["get"].write_text("\n".join(gets) + "\n")
-
-    def _load(self, workload: str, connections: int, duration_s: float) -> Measurement:
-        pids = [server.pid for server in self._servers]
-        path = {"put": "/v3/kv/put", "get": "/v3/kv/range"}[workload]
-        before, busy_before, tool_before = machine.cpu_seconds(pids), machine.busy_seconds(), machine.tools_seconds()
-        arguments = [path, str(self._bodies[workload])]
-        result = self._wrk.load(f"etcd, {workload}", self._leader_url, _SCRIPT, arguments, connections, duration_s)
-        used, busy = machine.cpu_seconds(pids) - before, machine.busy_seconds() - busy_before
-        tool = machine.tools_seconds() - tool_before
-        for server in self._servers:
-            server.check()
-        seconds = result.duration_us / 1e6
-        return Measurement(
-            system=SYSTEM,
-            workload=workload,
-            connections=connections,
-            seconds=seconds,
-            operations=result.requests,
-            per_second=result.requests / seconds,
-            p50_ms=result.p50_us / 1e3,
-            p99_ms=result.p99_us / 1e3,
-            p999_ms=result.p999_us / 1e3,
-            cpu_us_per_op={"nodes": used * 1e6 / result.requests, "generator": tool * 1e6 / result.requests},
-            others_cores=max(0.0, busy - used - tool) / seconds,
-        )

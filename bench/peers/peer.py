@@ -23,11 +23,12 @@ class Peer(Protocol):
 
 
 class Durations:
-    """The length of every load, and the number of keys; the same for all systems of a run."""
+    """The length of every load, the number of keys and of generator processes; the same for all systems of a run."""
 
-    __slots__ = ("keys", "warmup_s", "window_s")
+    __slots__ = ("generators", "keys", "warmup_s", "window_s")
 
-    def __init__(self, keys: int, warmup_s: float, window_s: float) -> None:
+    def __init__(self, keys: int, warmup_s: float, window_s: float, generators: int = 1) -> None:
+        self.generators = generators
         self.keys = keys
         self.warmup_s = warmup_s
         self.window_s = window_s

@@ -18,7 +18,7 @@ from bench.paced import Latencies, Write
 from bench.peers import postgres
 from bench.processes import CHECKOUT
 from bench.results import BenchError, Machine, Measurement, Report
-from bench.tail import Span, Tail
+from bench.tail import EtcdRound, Round, Span, Tail
 
 
 def measured(system: str, rate: int, workload: str = "order-hot") -> Measurement:
@@ -27,14 +27,10 @@ def measured(system: str, rate: int, workload: str = "order-hot") -> Measurement
 
 
 SEEN = Latencies(writes=9000, per_second=1000, p50_ms=2, p99_ms=10, p999_ms=40, max_ms=500)
-TAIL = Tail(
-    started="today",
-    loop_ns=tail.USUAL_LOOP_NS,
-    records=10,
-    value_bytes=100,
-    most_per_second=2000,
-    overall=SEEN,
-    phases=[(Span("backup", 0, 4), SEEN), (Span("join", 4, 9), SEEN)],
+SINGLE = replace(measured(report.OURS, 1000, "put"), p50_ms=1.0)
+ROUND = Round(
+    single=SINGLE,
+    phases=[(Span("steady", 0, 2), SEEN), (Span("backup", 2, 4), SEEN), (Span("join", 4, 9), SEEN)],
     jobs=[Span("flush", 2, 3, "n1"), Span("compaction", 5.2, 7, "n2")],
     slowest=[Write(1, 8, 1), Write(5, 500, 1)],
     leader="n1",
@@ -42,6 +38,15 @@ TAIL = Tail(
     backup_bytes=1000,
     snapshot_bytes=1000,
     history_compacted=True,
+)
+TAIL = Tail(
+    started="today",
+    records=10,
+    value_bytes=100,
+    most_per_second=3000,
+    rate=1000,
+    ours=[ROUND],
+    etcd=[EtcdRound(single=SINGLE, steady=replace(SEEN, p999_ms=ms)) for ms in (5, 20, 900)],
 )
 STORE = Report(
     machine=Machine(
@@ -75,10 +80,9 @@ def test_a_side_refuses_code_from_another_tree(tmp_path: Path) -> None:
         side.check_imports(tmp_path)
 
 
-def test_the_bound_of_the_tail_follows_the_machine_and_needs_a_compaction() -> None:
-    slow = replace(TAIL, loop_ns=5 * tail.USUAL_LOOP_NS)
-    assert (TAIL.verdict, slow.verdict) == ("NOT MET", "met")
-    assert replace(slow, jobs=[]).verdict.startswith("not proven")
+def test_the_tail_is_judged_by_the_median_of_etcds_rounds() -> None:
+    assert [(one.ratio, one.met) for one in TAIL.thresholds] == [(2, False), (2, True), (2, True), (1, True)]
+    assert {one.met for one in replace(TAIL, etcd=[]).thresholds} == {None}
 
 
 def test_flushes_and_compactions_are_found_in_the_log_of_a_real_rocksdb(tmp_path: Path) -> None:

@@ -1,0 +1,222 @@
+"""A client for etcd's gRPC interface that does only what the benchmarks need: unary calls with small messages.
+
+The load shares its cores with etcd, so a costly client would make etcd look slow. A gRPC library costs several times as
+much as our own generator, and `h2load` sends only one body, which means one key. So this module writes the frames of
+HTTP/2 (RFC 9113) itself, around messages that were encoded beforehand.
+
+It does not decode headers. A unary call that succeeds is answered with one message, and a call that fails with none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from typing import Generic, TypeVar, cast
+
+from bench.results import BenchError
+from kvstore.protocol.addresses import split_address
+
+PUT, RANGE, TXN = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range", b"/etcdserverpb.KV/Txn"
+# A message and its prefix of five bytes go into one frame, and every server takes frames of 16 KiB.
+MESSAGE_BYTES_MAX = 16_384 - 5
+
+_T = TypeVar("_T")
+_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
+_ACK = _END_STREAM = 1
+_END_HEADERS = 4
+# The head of a frame: its length (three bytes) and type, its flags, its stream.
+_FRAME = struct.Struct(">IBI")
+# The head of a DATA frame, then gRPC's prefix: not compressed, the length of the message.
+_MESSAGE = struct.Struct(">IBIxI")
+_FIRST_WINDOW_BYTES, _WINDOW_BYTES = 65_535, 1 << 30
+# etcd estimates the bandwidth with pings: it sends the next one with the first request after the answer to the last.
+# A late answer saves both sides a packet for nearly every request.
+_PING_ANSWER_S = 1.0
+# HPACK: POST and http from the static table, then the four headers that the first call has put into the dynamic table.
+_KNOWN_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
+
+
+def put(key: bytes, value: bytes) -> bytes:
+    """Return a PutRequest."""
+    return _field(1, key) + _field(2, value)
+
+
+def get(key: bytes) -> bytes:
+    """Return a RangeRequest for one key. It is linearizable."""
+    return _field(1, key)
+
+
+def txn(puts: Iterable[bytes]) -> bytes:
+    """Return a TxnRequest that makes these puts without a condition."""
+    return b"".join(_field(2, _field(2, one)) for one in puts)
+
+
+def _field(number: int, content: bytes) -> bytes:
+    """Return a protobuf field that holds bytes or a message."""
+    head, size = bytearray((number << 3 | 2,)), len(content)
+    while size > 0x7F:
+        head.append(size & 0x7F | 0x80)
+        size >>= 7
+    return bytes((*head, size)) + content
+
+
+def _frame(kind: int, flags: int, payload: bytes = b"") -> bytes:
+    return _FRAME.pack(len(payload) << 8 | kind, flags, 0) + payload
+
+
+class Channel(asyncio.Protocol, Generic[_T]):
+    """One connection for calls of one method. Each call has a token of the caller's choice.
+
+    `answered` gets the tokens of calls that have succeeded. `failed` gets a message if a call or the connection fails.
+    """
+
+    def __init__(self, method: bytes, answered: Callable[[list[_T]], None], failed: Callable[[str], None]) -> None:
+        self._answered, self._failed = answered, failed
+        headers = {b":path": method, b":authority": b"etcd", b"content-type": b"application/grpc", b"te": b"trailers"}
+        self._headers = _KNOWN_HEADERS[:2] + b"".join(
+            b"\x40%c%b%c%b" % (len(name), name, len(value), value) for name, value in headers.items()
+        )
+        self._stream = -1
+        self._unsent: deque[tuple[bytes, _T]] = deque()
+        self._waiting: dict[int, _T] = {}
+        self._has_message: set[int] = set()
+        self._may_send_bytes = _FIRST_WINDOW_BYTES
+        self._received_bytes = 0
+        # Acknowledgements wait for the next call. That saves both sides a system call.
+        self._out = [_PREFACE, _frame(_SETTINGS, 0), _frame(_WINDOW_UPDATE, 0, _WINDOW_BYTES.to_bytes(4, "big"))]
+        self._rest = b""
+        self._is_closed = False
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiting and not self._unsent
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports have asyncio's methods but not its base class.
+        self._transport = cast(asyncio.Transport, transport)
+        self.flush()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if not self._is_closed:
+            self._failed(f"etcd closed a connection: {error or 'end of stream'}")
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._transport.close()
+
+    def call(self, message: bytes, token: _T) -> None:
+        """Add a call with a message of at most MESSAGE_BYTES_MAX. `flush` sends it."""
+        self._unsent.append((message, token))
+
+    def flush(self) -> None:
+        """Send the calls that flow control allows now. The others follow by themselves."""
+        out, unsent = self._out, self._unsent
+        while unsent and (size := len(unsent[0][0]) + 5) <= self._may_send_bytes:
+            self._may_send_bytes -= size
+            self._stream = stream = self._stream + 2
+            message, self._waiting[stream] = unsent.popleft()
+            out += (
+                _FRAME.pack(len(self._headers) << 8 | _HEADERS, _END_HEADERS, stream),
+                self._headers,
+                _MESSAGE.pack(size << 8 | _DATA, _END_STREAM, stream, size - 5),
+                message,
+            )
+            self._headers = _KNOWN_HEADERS
+        if out and not self._is_closed:
+            self._transport.write(b"".join(out))
+            out.clear()
+
+    def data_received(self, data: bytes) -> None:
+        if self._rest:
+            data = self._rest + data
+        at, end = 0, len(data)
+        done: list[_T] = []
+        while end - at >= 9:
+            head, flags, stream = _FRAME.unpack_from(data, at)
+            after, kind = at + 9 + (head >> 8), head & 0xFF
+            if after > end:
+                break
+            if kind == _HEADERS:
+                if flags & _END_STREAM:
+                    if stream not in self._has_message:
+                        self._failed("etcd refused a request")
+                        return
+                    self._has_message.remove(stream)
+                    done.append(self._waiting.pop(stream))
+            elif kind == _DATA:
+                self._has_message.add(stream)
+                self._received_bytes += head >> 8
+            else:
+                self._control(kind, flags, stream, data[at + 9 : after])
+            at = after
+        self._rest = data[at:]
+        if self._received_bytes > _WINDOW_BYTES // 2:
+            self._out.append(_frame(_WINDOW_UPDATE, 0, self._received_bytes.to_bytes(4, "big")))
+            self._received_bytes = 0
+        if done:
+            self._answered(done)
+        if self._unsent:
+            self.flush()
+
+    def _control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+        if kind == _WINDOW_UPDATE and not stream:
+            self._may_send_bytes += int.from_bytes(payload, "big")
+        elif kind == _SETTINGS and not flags & _ACK:
+            self._out.append(_frame(_SETTINGS, _ACK))
+        elif kind == _PING and not flags & _ACK:
+            asyncio.get_running_loop().call_later(_PING_ANSWER_S, self._out.append, _frame(_PING, _ACK, payload))
+        elif kind == _GOAWAY or (kind == _RST_STREAM and stream in self._waiting):
+            self._failed(f"etcd ended a call or a connection: {payload!r}")
+
+
+@asynccontextmanager
+async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
+    """Yield a function that makes one call. The calls share one connection, as those of etcd's own client do.
+
+    The function raises BenchError if any call has failed, or if calls have waited `timeout_s` without any answer.
+    """
+    loop = asyncio.get_running_loop()
+    waiting: set[asyncio.Future[None]] = set()
+    failure, answers = "", 0
+
+    def answered(calls: list[asyncio.Future[None]]) -> None:
+        nonlocal answers
+        answers += 1
+        for one in calls:
+            waiting.discard(one)
+            if not one.done():
+                one.set_result(None)
+
+    def failed(message: str) -> None:
+        nonlocal failure
+        failure = failure or message
+        answered(list(waiting))
+
+    async def watch() -> None:
+        while True:
+            before = answers if waiting else None
+            await asyncio.sleep(timeout_s)
+            if answers == before:
+                failed(f"etcd did not answer within {timeout_s:.0f} s")
+
+    async def call(message: bytes) -> None:
+        if not failure:
+            waiting.add(answer := loop.create_future())
+            channel.call(message, answer)
+            loop.call_soon(channel.flush)  # the calls of one turn of the loop go out together
+            await answer
+        if failure:
+            raise BenchError(failure)
+
+    channel = Channel(method, answered, failed)
+    await loop.create_connection(lambda: channel, *split_address(address))
+    watching = loop.create_task(watch())
+    try:
+        yield call
+    finally:
+        watching.cancel()
+        channel.close()
