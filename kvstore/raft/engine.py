@@ -18,6 +18,8 @@ The engine elects, replicates and commits. kvstore replaces these parts of it:
 - **Applying**: the node applies entries. The stock engine would tell all peers about each commit at once, and each peer
   would answer. Under load, the next append brings the same news a moment later. So here a commit only moves the next
   heartbeat forward (`NOTICE_DELAY_S`).
+- **Ticks**: a whole tick is costly, so it runs only if it can have an effect. An acknowledgement of entries that are
+  committed already needs none, and neither does a proposal.
 
 A test fails if the installed version lacks a private name that is used here.
 """
@@ -27,10 +29,12 @@ from __future__ import annotations
 import functools
 import importlib.util
 import math
+from collections import deque
 from collections.abc import Callable, Collection
 from importlib.abc import InspectLoader
 from importlib.machinery import ModuleSpec
 from operator import attrgetter
+from queue import Empty
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, cast
 
@@ -86,6 +90,15 @@ class _NoPoller:
         return
 
 
+class _Proposed(deque[tuple[bytes, None]]):
+    """Takes the place of the engine's queue of commands, which has a lock for threads. No command has a callback."""
+
+    def get_nowait(self) -> tuple[bytes, None]:
+        if not self:
+            raise Empty
+        return self.popleft()
+
+
 class _NoSerializer:
     """Takes the place of the engine's own snapshots, which kvstore never uses."""
 
@@ -118,12 +131,6 @@ class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
     def clear(self) -> None:
         raise AssertionError("only an installed snapshot resets the log, and the engine does not install snapshots")
 
-    def __getitem__(self, at: Any) -> Any:
-        return self._wal.entries[at]
-
-    def __len__(self) -> int:
-        return len(self._wal.entries)
-
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
         self._wal.set_term(term, votedForNodeId)
 
@@ -144,8 +151,21 @@ class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
         return
 
 
+def _journal_of(wal: Wal, members_changed: Callable[[], None]) -> _WalJournal:
+    """Return a journal that reads the entries without a call of Python code. The engine reads some twenty times for
+    each entry. Python looks for these two methods only in the class, so each log gets a class of its own."""
+
+    class ReadJournal(_WalJournal):
+        __getitem__ = wal.entries.__getitem__
+        __len__ = wal.entries.__len__
+
+    return ReadJournal(wal, members_changed)
+
+
 class _EmittingTransport(Transport):  # type: ignore[misc]
     """Passes the engine's messages to `emit`. The engine opens no connections."""
+
+    ready = True
 
     def __init__(self, emit: Callable[[str, dict[str, Any]], None]) -> None:
         super().__init__(None, None, [])
@@ -205,11 +225,13 @@ class Engine:
         self.wal = wal
         self._clock = clock
         self._node = functools.cache(_Node)
-        self._has_proposals = False
+        self._proposed = _Proposed()
+        self._heartbeat_s = heartbeat_s
+        self._count_at = -math.inf  # when a leader must next count its peers: for a commit, and for its quorum
         self._notice_at = -math.inf  # the heartbeat that was moved forward last
         module = _private_copy()
         replaced = {
-            "createJournal": lambda _file: _WalJournal(wal, members_changed),
+            "createJournal": lambda _file: _journal_of(wal, members_changed),
             "createPoller": lambda _kind: _NoPoller(),
             "monotonicTime": clock.monotonic,
             "pickle": _RefusingCodec,
@@ -235,6 +257,7 @@ class Engine:
             self._node(name), [], conf, transport=_EmittingTransport(emit), nodeClass=Node
         )
         core._SyncObj__serializer = _NoSerializer()
+        core._SyncObj__commandsQueue = self._proposed
         core._SyncObj__tryLogCompaction = lambda: None
         core._SyncObj__applyLogEntries = self._note_commit
         core._SyncObj__needLoadDumpFile = False
@@ -304,6 +327,7 @@ class Engine:
             core._SyncObj__lastResponseTime.setdefault(node, now)
         core._SyncObj__otherNodes = voting
         core._SyncObj__readonlyNodes = learning
+        self._count_at = -math.inf
 
     def set_connected(self, peer: str, connected: bool) -> None:
         """Allow or forbid the engine to send to a peer."""
@@ -331,14 +355,17 @@ class Engine:
         so sends them again and again (fault 2). Pass `is_news=False` if the peer has not just sent it: then it does not
         count as a sign of life.
         """
-        before, node = self.next_index(peer), self._node(peer)
-        heard_at = self._core._SyncObj__lastResponseTime.get(node)
+        core, node = self._core, self._node(peer)
+        next_indexes, heard = core._SyncObj__raftNextIndex, core._SyncObj__lastResponseTime
+        before, heard_at = next_indexes.get(node, 0), heard.get(node)
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": not success, "success": success}
-        self._core._SyncObj__onMessageReceived(node, message)
+        core._SyncObj__onMessageReceived(node, message)
         if not is_news and heard_at is not None:
-            self._core._SyncObj__lastResponseTime[node] = heard_at
-        if success and before > self.next_index(peer):
-            self.set_next_index(peer, before)
+            heard[node] = heard_at
+        if success and before > next_indexes.get(node, 0):
+            next_indexes[node] = before
+        if success and next_index > core._SyncObj__raftCommitIndex + 1:
+            self._count_at = -math.inf
 
     def adopt_term(self, term: int) -> None:
         """Step down and take over a higher term. The engine gets a vote request that cannot win: its log is empty."""
@@ -352,31 +379,30 @@ class Engine:
 
     def queue_proposal(self, entry: bytes) -> None:
         """Have the next tick append `entry` to the log, if this node still leads then (see `drop_proposals`)."""
-        self._core._applyCommand(entry, None)
-        self._has_proposals = True
+        self._proposed.append((entry, None))
 
     def drop_proposals(self) -> None:
         """Forget the proposals that the last tick did not append. The engine would send them to a later leader."""
-        queue, self._has_proposals = self._core._SyncObj__commandsQueue, False
-        while True:  # it ends, because nothing refills the queue meanwhile
-            try:
-                queue.get_nowait()
-            except pysyncobj.syncobj.Queue.Empty:
-                return
+        self._proposed.clear()
 
     def tick(self, *, campaign: bool = False) -> None:
         """Let the engine do one step: commit and send. If `campaign`, it starts an election first."""
-        if not (campaign or self._has_work()):
-            return
         core = self._core
+        if not (campaign or self._has_work()):
+            if self._proposed:
+                core._checkCommandsToApply()  # only the last part of a tick: append them, and send them
+            return
+        self._count_at = self._clock.monotonic() + self._heartbeat_s
         core._SyncObj__raftElectionDeadline = 0 if campaign else math.inf
         core.doTick(0)
         core._SyncObj__raftElectionDeadline = math.inf
 
     def _has_work(self) -> bool:
-        """Return whether a tick could do anything. A leader looks for its quorum at least at each heartbeat."""
-        if self._has_proposals:
-            return True
-        return self.is_leader and (
-            self.commit_index < self.wal.last_index or self._clock.monotonic() > self.next_heartbeat
-        )
+        """Return whether a tick could commit, send a heartbeat, or find that the quorum is lost."""
+        core = self._core
+        if core._SyncObj__raftState != _LEADER:
+            return False
+        if not core._SyncObj__otherNodes and self.commit_index < self.wal.last_index:
+            return True  # the only voter waits for no acknowledgement
+        now = self._clock.monotonic()
+        return now > self._count_at or (now > core._SyncObj__newAppendEntriesTime and not self._proposed)

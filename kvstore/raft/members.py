@@ -11,6 +11,7 @@ the other (Ongaro's thesis, 4.1).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import cached_property
 
 import msgspec
 
@@ -64,7 +65,7 @@ class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
     format: int
 
 
-class Configuration(msgspec.Struct, frozen=True):
+class Configuration(msgspec.Struct, frozen=True, dict=True):
     """The members, sorted by name.
 
     `number` counts the configurations since the members' keys were first recorded; 0 before that. `cluster_id` is the
@@ -128,7 +129,7 @@ class Configuration(msgspec.Struct, frozen=True):
         member = self.get(name)
         return member is not None and member.voter
 
-    @property
+    @cached_property
     def voters(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members if member.voter)
 
@@ -136,13 +137,13 @@ class Configuration(msgspec.Struct, frozen=True):
     def learners(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members if not member.voter)
 
-    @property
+    @cached_property
     def quorum(self) -> int:
         """The number of voters that make a majority."""
         return len(self.voters) // 2 + 1
 
     def has_quorum(self, names: Collection[str]) -> bool:
-        return len(self.voters & set(names)) >= self.quorum
+        return len(self.voters.intersection(names)) >= self.quorum
 
     def _with(self, changed: Member) -> Configuration:
         return Configuration.of([*(member for member in self.members if member.name != changed.name), changed])

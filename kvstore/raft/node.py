@@ -8,7 +8,8 @@ the loop, `_turn`, does everything that is due, in this order:
     send what promises nothing          a leader's appends: so all disks work at the same time
     sync the log
     send what the sync made true        acknowledgements, votes
-    apply committed entries; answer     after sending, so that applying delays no acknowledgement
+    apply committed entries; answer     after sending, so that applying delays no acknowledgement. A busy follower
+                                        collects a few entries first (`APPLY_TOGETHER_S`)
 
 A node promises nothing that is not on its disk. If its disk fails, the node goes silent: it sends and accepts nothing,
 and serves only local reads. If the disk was only full, the server soon opens log and state again. If it is broken, this
@@ -57,6 +58,9 @@ from kvstore.work import Slices
 
 # After this long, applying pauses for heartbeats and acknowledgements. A node that catches up has much to apply.
 APPLY_SLICE_S = 0.01
+# While entries keep coming, a follower applies them only this often, unless a read waits. Several entries in a row cost
+# far less than each alone, and fewer acknowledgements wait behind them. Its local reads may be this much older.
+APPLY_TOGETHER_S = 0.005
 
 Done = Callable[[KvError | None], None]
 
@@ -102,6 +106,8 @@ class RaftNode:
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
         self._applying = Slices()  # a long entry takes several turns
+        self._collects_until = -math.inf  # a busy follower applies nothing before this time
+        self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
         self.apply_times, self.sync_times = Meter(), Meter()
         self._members = Configuration()
         self._members_stale = False
@@ -110,7 +116,7 @@ class RaftNode:
         self._refused_last: Identity | None = None  # a node that wants to join is refused until it is added
         self._key: proofs.NodeKey | None = None  # None if this node listens for no peers
         self._identify_due = False  # members reported identities that the configuration may not hold yet
-        self._was_leader = False
+        self._leads = False  # the role of the engine after its last call
         self._was_term = 0
         self._alarm = Alarm(env, self._wake)
         self._scheduled = False
@@ -185,7 +191,7 @@ class RaftNode:
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
         )
-        self._was_term, self._was_leader = engine.term, False
+        self._was_term, self._leads = engine.term, False
         self._members_stale = True
 
     async def stop(self) -> None:
@@ -394,16 +400,19 @@ class RaftNode:
             return
         now = self._env.clock.monotonic()
         try:
-            self._receive_all(now)
-            self._act(self._guard.tick(now), now)
+            if self._inbox:
+                self._receive_all(now)
+            if not self._leads:
+                self._act(self._guard.tick(now), now)
             self._propose_and_tick(now)
             self._step_parts(now)
             self._send()
             self._sync.run()
-            self._after_sync(now)
-            self._send()
+            if self._sole_voter or self._wal.synced_position != self._raised_at:
+                self._after_sync(now)
+                self._send()
             self._outbox.end_turn()
-            self._apply()
+            self._apply(now)
         except (OSError, MemoryError) as error:
             self._fail_storage(error)
         except NewerConfiguration as error:
@@ -467,7 +476,7 @@ class RaftNode:
             self._tick(now)
             return
         if self._engine.is_leader:
-            for entry in queued:
+            for entry, _ in queued:
                 self._engine.queue_proposal(entry)
         before = self._wal.last_index
         self._tick(now)
@@ -497,14 +506,14 @@ class RaftNode:
             self._guard.term_changed()
             self._outbox.drop_other_terms(engine.term)
             self._reads.leader_lost()
-        if engine.is_leader != self._was_leader:
-            self._was_leader = engine.is_leader
+        if engine.is_leader != self._leads:
+            self._leads = engine.is_leader
             self._on_role_change(now)
 
     def _on_role_change(self, now: float) -> None:
-        self._log.info("leads" if self._was_leader else "follows", term=self._engine.term)
+        self._log.info("leads" if self._leads else "follows", term=self._engine.term)
         self._guard.lag = Lag()
-        if not self._was_leader:
+        if not self._leads:
             self._elections.postpone(now)
             self._proposals.end("leadership was lost before the answer was known")
             self._reads.leadership_lost()
@@ -512,7 +521,7 @@ class RaftNode:
             self._replicas.leadership_lost()
         for member in self.members:
             self._replicas.connect(member.name)
-        self.on_leadership(self._was_leader)
+        self.on_leadership(self._leads)
 
     def _after_sync(self, now: float) -> None:
         if self._sole_voter:
@@ -520,6 +529,7 @@ class RaftNode:
             if self._engine.is_leader and self._engine.commit_index < self._wal.durable_index:
                 self._tick(now)
             return
+        self._raised_at = self._wal.synced_position
         raised = self._guard.raise_acks()
         if raised:
             self._act(raised, now)
@@ -527,15 +537,17 @@ class RaftNode:
 
     def _step_parts(self, now: float) -> None:
         """Let reads, a hand-over and snapshots do what is due."""
-        commit = self.committed
-        self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
-        if self._engine.is_leader:
+        if not self._reads.is_idle:
+            commit = self.committed
+            self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
+        if self._leads:
             self._changes.step(now)
             self._replicas.step(now)
 
     def _send(self) -> None:
         if not len(self._outbox):
             return
+        self._transport.promise_flush()
         for peer, first_unsent in self._outbox.send_ready(self._wal.synced_position).items():
             self._replicas.append_not_sent(peer, first_unsent)
         self._transport.flush()
@@ -582,11 +594,16 @@ class RaftNode:
         else:
             assert kind in ("next_node_idx", "apply_command"), kind
 
-    def _apply(self) -> None:
+    def _apply(self, now: float) -> None:
         machine, wal, slices = self.machine, self._wal, self._applying
         applied, limit = machine.applied_index, self.committed
         if applied >= limit:
             return
+        more_follows = not self._leads and limit < wal.last_index
+        if more_follows and now < self._collects_until and not self._reads.waits_for_apply:
+            self._alarm.set(self._collects_until)
+            return
+        self._collects_until = -math.inf
         began = self._env.clock.monotonic()
         while applied < limit:
             payload, index, term = wal.entries[applied + 1 - wal.first_index]
@@ -616,6 +633,8 @@ class RaftNode:
             if applied < limit and self._env.clock.monotonic() > began + APPLY_SLICE_S:
                 self._wake()
                 break
+        if more_follows and applied == limit:
+            self._collects_until = began + APPLY_TOGETHER_S
         self._guard.applied_last = (machine.applied_term, applied)
         self._reads.applied(applied)
         self.apply_times.observe(self._env.clock.monotonic() - began)
@@ -747,7 +766,7 @@ class RaftNode:
 
     def _set_alarm(self) -> None:
         """Set the alarm for the next thing that is due."""
-        leads = self._engine.is_leader
+        leads = self._leads
         due = self._engine.next_heartbeat if leads else self._elections.deadline
         if self._waits_for_disk():
             due = math.inf  # the end of the sync wakes the node

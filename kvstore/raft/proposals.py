@@ -18,24 +18,21 @@ OutcomeUnknown)`: it may be in the log, and may still take effect."""
 
 
 class Proposals:
-    __slots__ = ("_by_index", "_queue")
+    """`queued` has the entries that the next tick should append."""
+
+    __slots__ = ("_by_index", "queued")
 
     def __init__(self) -> None:
-        self._queue: list[tuple[bytes, Proposed]] = []
+        self.queued: list[tuple[bytes, Proposed]] = []
         self._by_index: dict[int, tuple[int, Proposed]] = {}
 
     def add(self, entry: bytes, done: Proposed) -> None:
-        self._queue.append((entry, done))
-
-    @property
-    def queued(self) -> list[bytes]:
-        """The entries that the next tick should append."""
-        return [entry for entry, _ in self._queue]
+        self.queued.append((entry, done))
 
     def appended(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
         """Match the proposals with `entries`, which the last tick appended. Refuse the others: they will never
         be appended."""
-        queue, self._queue = self._queue, []
+        queue, self.queued = self.queued, []
         taken = 0
         for payload, index, term in entries:
             if taken < len(queue) and payload is queue[taken][0]:
@@ -54,7 +51,7 @@ class Proposals:
 
     def end(self, why: str) -> None:
         """Answer all proposals, because this node does not lead any more. Those in its log may still be committed."""
-        queue, self._queue = self._queue, []
+        queue, self.queued = self.queued, []
         by_index, self._by_index = self._by_index, {}
         for _, done in by_index.values():
             done(None, OutcomeUnknown(why))

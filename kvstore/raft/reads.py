@@ -100,6 +100,11 @@ class ReadIndex:
             for done in ready:
                 done(None)
 
+    @property
+    def is_idle(self) -> bool:
+        """True if `step` has nothing to do."""
+        return not (self._waiting or self._rounds or self._to_ask or self._asked)
+
     def step(self, now: float, commit_index: int, commit_term: int | None, can_reach: Callable[[str], bool]) -> None:
         """Send the questions that are due. Called once a turn. `commit_term` is the term of the entry at
         `commit_index`."""
@@ -129,6 +134,10 @@ class ReadIndex:
             self._asked_id += 1
             self._asked.append(_Asked(self._asked_id, now + self._timeout_s, waiting))
             self._send(leader, ReadRequest(self._engine.term, self._asked_id))
+
+    @property
+    def waits_for_apply(self) -> bool:
+        return bool(self._until_applied)
 
     @property
     def due(self) -> float | None:

@@ -215,13 +215,23 @@ class Rights:
 
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
+        # Every node checks every part. So the usual parts are allowed here, without a call. `check` judges all others.
+        reads, writes, appends = self.reads.prefixes, self.writes.prefixes, self.appends.prefixes
         for compare in txn.compare:
-            self.check_read(compare.key, compare.end)
+            if compare.end is not None or not compare.key.startswith(reads):
+                self.check_read(compare.key, compare.end)
         for branch in (txn.success, txn.failure):
             position = 0
             try:
                 for operation in branch:
-                    self.check(operation)
+                    if type(operation) is Put or type(operation) is Add:
+                        key = operation.key
+                        if not (key.startswith(writes) and key.startswith(reads)) or key.startswith(appends):
+                            self.check(operation)
+                    elif not (
+                        type(operation) is Range and operation.end is None and operation.start.startswith(reads)
+                    ):
+                        self.check(operation)
                     position += 1
             except Refused as refusal:
                 refusal.operation = (position, *refusal.operation)

@@ -371,12 +371,15 @@ def _result_too_large() -> Refused:
 
 def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
     """Raise `Refused(duplicate_key)` if a branch of the transaction may write a key twice. `count` gets the work."""
-    # Most transactions write single keys on success, and nothing on failure. They need no closer look.
-    keys = []
+    # Most transactions write or delete single keys on success, and none on failure. They need no closer look.
+    keys, deletes = [], 0
     for operation in txn.success:
         kind = type(operation)
         if kind is Put or kind is Add:
             keys.append(operation.key)  # type: ignore[union-attr]
+        elif kind is Delete and operation.end is None:  # type: ignore[union-attr]
+            keys.append(operation.start)  # type: ignore[union-attr]
+            deletes += 1
         elif kind is not Range and kind is not Append:
             _written(txn, count)
             return
@@ -386,6 +389,8 @@ def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
             return
     if len(set(keys)) != len(keys):
         _written(txn, count)
+    elif deletes:  # `_written` would count this. The work of a request is a rule of the cluster's version
+        count(3 * (len(txn.success) + len(txn.failure)) + (deletes if deletes < len(keys) else 0))
 
 
 class _Written(NamedTuple):

@@ -274,6 +274,10 @@ class Transport:
             self._env.scheduler.call_soon(self.flush)
         return True
 
+    def promise_flush(self) -> None:
+        """Note that the caller will call `flush` after its next messages. So they need no further turn of the loop."""
+        self._is_flush_due = True
+
     def flush(self) -> None:
         """Send all queues, with one write for each peer."""
         self._is_flush_due = False

@@ -93,7 +93,7 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
 @mutant("G3")
 def acknowledgement_moves_back(patches: Patches) -> None:
     """An acknowledgement sets the peer's next index back, although later entries are in flight (stock pysyncobj)."""
-    patches.rewrite(Engine, "deliver_ack", ("if success and before > self.next_index(peer):", "if False:"))
+    patches.rewrite(Engine, "deliver_ack", ("if success and before > next_indexes.get(node, 0):", "if False:"))
 
 
 # --- G4: the leader's own disk ----------------------------------------------------------------------------------------
