@@ -22,7 +22,7 @@ from bench.sale import orders
 from bench.sale.measure import BUYERS, Run, measure
 from bench.sale.shop import Shop
 from bench.sale.system import SaleSystem
-from services.orders.order.records import LINES_MAX
+from services.contracts.orders import LINES_MAX
 
 OURS = "ours"
 # While the provider takes its time, more buyers are needed to keep the shop busy. These do it up to 2,500 sales a
