@@ -110,9 +110,14 @@ def run_service(service: str, build: BuildApp, serving: Serving) -> None:
     """Run a service until a signal. Raises `CannotServe`, and ValueError if an address or a network is not valid."""
     serving.check()
     raise_descriptor_limit()
-    gc.set_threshold(*_GC_THRESHOLDS)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(service, build, serving))
+
+
+def collect_garbage_seldom() -> None:
+    """Set up the garbage collector for a process that serves many requests. Call it when the process has started."""
+    gc.set_threshold(*_GC_THRESHOLDS)
+    gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time
 
 
 def check_host(host: str, insecure: bool) -> None:
@@ -166,7 +171,7 @@ async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
     async with connect_service(serving.endpoints, service) as store, clock_compared(store):
         app = build(store, serving.access_log, serving.limit)
         app[PROXIES] = Proxies(serving.trusted_proxies)
-        gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time
+        collect_garbage_seldom()
         try:
             async with contextlib.AsyncExitStack() as stack:
                 listen = partial(listening, serving=serving)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -56,10 +57,14 @@ class CardBody(_Body, frozen=True):
 B = TypeVar("B", bound=Struct)
 
 
+_decoder: Final = cache(msgspec.json.Decoder)
+
+
 async def read_body(request: web.Request, kind: type[B]) -> B:
     """Read and check the body of a request. Raises `Refusal`."""
+    decoder: msgspec.json.Decoder[B] = _decoder(kind)
     try:
-        return decode_strictly(msgspec.json.Decoder(kind), await request.read())
+        return decode_strictly(decoder, await request.read())
     except msgspec.ValidationError as error:
         raise Refusal(422, "invalid_body", str(error)[:_MESSAGE_CHARS_MAX]) from None
     except msgspec.DecodeError as error:

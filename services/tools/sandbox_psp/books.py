@@ -11,16 +11,22 @@ from __future__ import annotations
 import os
 from bisect import bisect_right
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
+
+from msgspec.structs import replace
 
 from services.tools.sandbox_psp.journal import Journal
 from services.tools.sandbox_psp.records import Change, Charge, Event, Operation, Refund, decode_change, encode
 from services.tools.sandbox_psp.rules import Refusal
 
-# An operation with its charge takes 1.3 KB of memory and 0.7 KB of the journal (measured with 20,000). So this limit
-# stands for 320 MB of memory and a start of three seconds. No test needs more.
-OPERATIONS_MAX: Final = 250_000
+# An operation with its charge takes about 1.6 KB of memory. So this limit stands for 1.6 GB. The benchmark of an aged
+# shop needs a quarter of it.
+OPERATIONS_MAX: Final = 1_000_000
+
+CHARGE: Final = "ch"  # the first letters of the ids
+REFUND: Final = "re"
 
 T = TypeVar("T")
 
@@ -77,16 +83,14 @@ class Books:
         """Return the charge that a customer has to approve at `/actions/{action}`. Raises `Refusal` 404."""
         return self.charge(self._by_action.get(action, ""))
 
-    # Ids are numbers with a fixed length, so their alphabetical order is that of creation.
-
     def next_charge_id(self) -> str:
-        return f"ch_{len(self.charges) + 1:010d}"
+        return _id(CHARGE, len(self.charges) + 1)
 
     def next_refund_id(self) -> str:
-        return f"re_{len(self.refunds) + 1:010d}"
+        return _id(REFUND, len(self.refunds) + 1)
 
     def next_event_id(self) -> str:
-        return f"evt_{self._events_made + 1:010d}"
+        return _id("evt", self._events_made + 1)
 
     def _check(self, change: Change) -> None:
         charge, operation = change.charge, change.operation
@@ -105,7 +109,8 @@ class Books:
         if change.refund is not None:
             self.refunds[change.refund.id] = change.refund
         if change.operation is not None:
-            self.operations[change.operation.key] = change.operation
+            # A body that was read from the journal would keep its whole line in memory.
+            self.operations[change.operation.key] = replace(change.operation, body=change.operation.body.copy())
         if change.event is not None:
             self._events_made += 1
             self.events[change.event.id] = change.event
@@ -113,9 +118,14 @@ class Books:
             self.events.pop(change.event_done, None)
 
 
-def page(records: Mapping[str, T], after: str, limit: int) -> tuple[list[T], bool]:
-    """Return the first `limit` records after the id `after`, in the order of creation, and whether there are more. The
-    cost grows with the number of all records. Only the auditor calls this."""
-    ids = list(records)
-    start = bisect_right(ids, after)
-    return [records[one] for one in ids[start : start + limit]], start + limit < len(ids)
+def page(records: Mapping[str, T], kind: str, after: str, limit: int) -> tuple[list[T], bool]:
+    """Return the first `limit` records after the id `after`, in the order of creation, and whether there are more.
+    `kind` is `CHARGE` or `REFUND`."""
+    numbers = range(1, len(records) + 1)
+    rest = numbers[bisect_right(numbers, after, key=partial(_id, kind)) :]
+    return [records[_id(kind, number)] for number in rest[:limit]], len(rest) > limit
+
+
+def _id(kind: str, number: int) -> str:
+    """Return an id. All have the same length, so their alphabetical order is that of creation."""
+    return f"{kind}_{number:010d}"

@@ -17,16 +17,17 @@ from services.tools.sandbox_psp.failures import Failure
 from services.tools.sandbox_psp.rules import Refusal
 
 # The most connections that are held without an answer, and the most requests that are carried out late. Beyond this
-# limit a connection is reset at once, and a late request is dropped.
-HELD_MAX: Final = 2_000
+# limit a slow answer is sent at once, a connection is reset at once, and a late request is dropped. The process takes
+# some 12,000 connections, so others are still served.
+HELD_MAX: Final = 10_000
 
 
 class ConnectionFaults:
     """Fails requests on purpose. Use it from one event loop only."""
 
     def __init__(self) -> None:
-        self._closing = asyncio.Event()
-        self._held = 0
+        self._is_closing = False
+        self._held: set[asyncio.Future[None]] = set()
         self._late: set[asyncio.Task[None]] = set()
 
     async def fail(self, request: web.Request, failure: Failure, hold_ms: int) -> web.Response:
@@ -40,15 +41,17 @@ class ConnectionFaults:
 
     async def pause(self, pause_ms: int) -> None:
         """Wait for `pause_ms`, or until the process stops."""
-        if self._held >= HELD_MAX:
+        if len(self._held) >= HELD_MAX or self._is_closing:
             return
-        self._held += 1
+        loop = asyncio.get_running_loop()
+        over: asyncio.Future[None] = loop.create_future()
+        timer = loop.call_later(pause_ms / 1000, _release, over)
+        self._held.add(over)
         try:
-            await asyncio.wait_for(self._closing.wait(), pause_ms / 1000)
-        except TimeoutError:
-            pass
+            await over
         finally:
-            self._held -= 1
+            timer.cancel()
+            self._held.discard(over)
 
     def later(self, delay_ms: int, act: Callable[[], object]) -> None:
         """Call `act` after the delay, even if the client has left. If `act` refuses, nobody is told."""
@@ -60,9 +63,16 @@ class ConnectionFaults:
 
     async def close(self, app: web.Application) -> None:
         """Release all connections, and drop late requests."""
-        self._closing.set()
+        self._is_closing = True
+        for over in self._held:
+            _release(over)
         for task in self._late:
             task.cancel()
+
+
+def _release(over: asyncio.Future[None]) -> None:
+    if not over.done():
+        over.set_result(None)
 
 
 async def _act_late(delay_ms: int, act: Callable[[], object]) -> None:

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.bodies import ChargebackBody, VerdictBody, json_answer, read_body
-from services.tools.sandbox_psp.books import Books, page
+from services.tools.sandbox_psp.books import CHARGE, REFUND, Books, page
 from services.tools.sandbox_psp.failures import TOKENS, Failures, Settings
 from services.tools.sandbox_psp.operations import Operations
 from services.tools.sandbox_psp.records import Charge, charge_body, encode
@@ -34,12 +34,12 @@ class Lists:
         self._operations = operations
 
     async def list_charges(self, request: web.Request) -> web.Response:
-        charges, has_more = _page(request, self._books.charges)
+        charges, has_more = _page(request, self._books.charges, CHARGE)
         url = self._operations.actions_url(request)
         return json_answer(encode({"data": [charge_body(one, url) for one in charges], "has_more": has_more}))
 
     async def list_refunds(self, request: web.Request) -> web.Response:
-        refunds, has_more = _page(request, self._books.refunds)
+        refunds, has_more = _page(request, self._books.refunds, REFUND)
         return json_answer(encode({"data": refunds, "has_more": has_more}))
 
     async def read_charge(self, request: web.Request) -> web.Response:
@@ -53,12 +53,12 @@ class Lists:
         return json_answer(encode(refund))
 
 
-def _page(request: web.Request, records: Mapping[str, Any]) -> tuple[list[Any], bool]:
+def _page(request: web.Request, records: Mapping[str, Any], kind: str) -> tuple[list[Any], bool]:
     try:
         query = msgspec.convert(dict(request.query), _PageQuery, strict=False)
     except msgspec.ValidationError as error:
         raise Refusal(400, "invalid_parameter", str(error)[:300]) from None
-    return page(records, query.starting_after, query.limit)
+    return page(records, kind, query.starting_after, query.limit)
 
 
 class Control:

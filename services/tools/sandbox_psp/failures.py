@@ -152,6 +152,8 @@ class Failures:
         return arrival
 
     def _drawn(self, kinds: tuple[Failure, ...], of: str) -> Failure | None:
+        if not self.settings.rates:
+            return None
         digest = hashlib.blake2b(f"{self.settings.seed} {kinds[0]} {of}".encode(), digest_size=8).digest()
         drawn = int.from_bytes(digest, "big") / 2**64
         for kind in kinds:

@@ -15,6 +15,7 @@ import errno
 import fcntl
 import os
 import zlib
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -48,8 +49,8 @@ class Journal:
         self._waiting: list[bytes] = []
         self._appended = self._synced = 0
         self._failed = False
-        self._turn = asyncio.Lock()
-        self._syncing: set[asyncio.Task[None]] = set()
+        self._callers: deque[tuple[int, asyncio.Future[None]]] = deque()  # each waits for that many records
+        self._writer: asyncio.Task[None] | None = None
 
     def append(self, record: bytes) -> None:
         """Add a record, which must not contain a line feed. Returns at once, without a system call."""
@@ -61,12 +62,14 @@ class Journal:
     async def synced(self) -> None:
         """Wait until all records so far are on the disk. If the caller is cancelled, the write continues. Raises
         OSError."""
-        if self._synced >= self._appended and not self._failed:
-            return
-        task = asyncio.ensure_future(self._sync(self._appended))
-        self._syncing.add(task)
-        task.add_done_callback(self._syncing.discard)
-        await asyncio.shield(task)
+        if self._failed:
+            raise OSError("an earlier write to the journal failed")
+        if self._synced < self._appended:
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._callers.append((self._appended, done))
+            if self._writer is None:
+                self._writer = asyncio.create_task(self._write_for_callers())
+            await done
 
     async def close(self) -> None:
         """Write the last lines, and close the file. Raises OSError if they cannot be written. It does not raise again
@@ -77,23 +80,34 @@ class Journal:
         finally:
             os.close(self._file)
 
-    async def _sync(self, position: int) -> None:
-        async with self._turn:
-            if self._failed:
-                raise OSError("an earlier write to the journal failed")
-            if self._synced >= position:
-                return
-            lines, until = self._waiting, self._appended
-            self._waiting = []
-            try:
-                await asyncio.to_thread(self._write, b"".join(lines))
-            except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
-                if isinstance(error, OSError) and error.errno not in _SHORTAGES:
-                    self._failed = True
-                    raise
-                self._waiting = lines + self._waiting
-                raise OSError(f"the journal cannot be written now: {error}") from error
-            self._synced = until
+    async def _write_for_callers(self) -> None:
+        try:
+            while self._callers:
+                await self._write_waiting()
+                while self._callers and self._callers[0][0] <= self._synced:
+                    _, done = self._callers.popleft()
+                    if not done.cancelled():
+                        done.set_result(None)
+        except OSError as error:
+            for _, done in self._callers:
+                if not done.cancelled():
+                    done.set_exception(error)
+            self._callers.clear()
+        finally:
+            self._writer = None
+
+    async def _write_waiting(self) -> None:
+        lines, until = self._waiting, self._appended
+        self._waiting = []
+        try:
+            await asyncio.get_running_loop().run_in_executor(None, self._write, b"".join(lines))
+        except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
+            if isinstance(error, OSError) and error.errno not in _SHORTAGES:
+                self._failed = True
+                raise
+            self._waiting = lines + self._waiting
+            raise OSError(f"the journal cannot be written now: {error}") from error
+        self._synced = until
 
     def _write(self, data: bytes) -> None:
         if os.fstat(self._file).st_size > self._durable_bytes:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
 from msgspec import Struct
+from yarl import URL
 
 from services.tools.sandbox_psp.acquirer import Acquirer, Outcome
 from services.tools.sandbox_psp.bodies import AmountBody, AuthoriseBody, VoidBody, json_answer, read_body, read_key
@@ -17,6 +19,11 @@ from services.tools.sandbox_psp.records import OperationBody, OperationKind, cha
 from services.tools.sandbox_psp.rules import Refusal
 
 _NOT_CARRIED_OUT: Final = (Failure.TIMEOUT_BEFORE, Failure.ERROR_BEFORE, Failure.RESET_BEFORE, Failure.ACTS_LATE)
+
+
+@lru_cache(maxsize=16)  # a sandbox has one name or two
+def _origin(scheme: str, host: str) -> str:
+    return str(URL.build(scheme=scheme, authority=host).origin())
 
 
 class Operations:
@@ -90,7 +97,7 @@ class Operations:
     def actions_url(self, request: web.Request) -> str:
         """Return the address under which customers approve payments. Raises `Refusal`."""
         try:
-            return f"{self._public_url or request.url.origin()}/actions"
+            return f"{self._public_url or _origin(request.scheme, request.host)}/actions"
         except ValueError:
             raise Refusal(400, "http", "The header Host must be a name or an address, perhaps with a port") from None
 
@@ -120,10 +127,10 @@ class Operations:
             self._faults.later(settings.late_ms, act)
         if failure in _NOT_CARRIED_OUT:
             return await self._faults.fail(request, failure, settings.hold_ms)
-        answer = act()
-        await self._books.synced()
+        answer = act()  # the middleware sends it when it is on the disk
         if failure is Failure.SLOW:
             await self._faults.pause(settings.slow_ms)
         elif failure is not None:
+            await self._books.synced()
             return await self._faults.fail(request, failure, settings.hold_ms)
         return answer

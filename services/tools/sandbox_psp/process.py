@@ -24,13 +24,13 @@ from services.shared.private_files import Renewed
 from services.shared.web import tracing
 from services.shared.web.connections import BoundedRunner, outgoing, raise_descriptor_limit
 from services.shared.web.logs import configure_logs
-from services.shared.web.serve import CannotServe, check_host, listening, stopped_by_signal
+from services.shared.web.serve import CannotServe, check_host, collect_garbage_seldom, listening, stopped_by_signal
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.app import create_app
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.failures import Failures, Settings
 from services.tools.sandbox_psp.journal import JournalDamaged
-from services.tools.sandbox_psp.webhooks import Webhooks
+from services.tools.sandbox_psp.webhooks import AT_ONCE_MAX, Webhooks
 
 GRACE_S: Final = 2.0  # the time that requests have to finish. Connections that are held on purpose are closed at once
 
@@ -88,7 +88,11 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
         webhooks = None
         if options.webhook_url:
             session = await stack.enter_async_context(
-                aiohttp.ClientSession(connector=outgoing(), middlewares=tracing.client_middlewares())
+                aiohttp.ClientSession(
+                    connector=outgoing(AT_ONCE_MAX),
+                    cookie_jar=aiohttp.DummyCookieJar(),
+                    middlewares=tracing.client_middlewares(),
+                )
             )
             webhooks = Webhooks(books, failures, session, options.webhook_url, options.webhook_secrets)
             stack.push_async_callback(webhooks.close)
@@ -101,6 +105,7 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
 async def _serve(options: Options) -> None:
     stop = stopped_by_signal()
     async with sandbox(options) as app:
+        collect_garbage_seldom()
         # If a client gives up, its handler is cancelled, and the held connection is free.
         runner = BoundedRunner(
             app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=GRACE_S

@@ -51,7 +51,10 @@ class OperationKind(StrEnum):
     REFUND = "refund"
 
 
-class Charge(Struct, frozen=True, omit_defaults=True):
+# The books keep very many charges, refunds and operations. With `gc=False` the garbage collector does not visit them.
+
+
+class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     """A payment. Amounts are in the smallest unit of the currency. `refunded` includes pending refunds. `charged_back`
     is the sum of chargebacks that are open or lost. `version` grows with each change. `action` is the secret part of
     the address where the customer approves the payment; answers contain the whole address."""
@@ -82,7 +85,7 @@ class Charge(Struct, frozen=True, omit_defaults=True):
         assert (self.status is ChargeStatus.DECLINED) == (self.decline_code != ""), self
 
 
-class Refund(Struct, frozen=True, omit_defaults=True):
+class Refund(Struct, frozen=True, omit_defaults=True, gc=False):
     id: str
     key: str
     charge: str
@@ -92,7 +95,7 @@ class Refund(Struct, frozen=True, omit_defaults=True):
     created_ms: int
 
 
-class Operation(Struct, frozen=True, omit_defaults=True):
+class Operation(Struct, frozen=True, omit_defaults=True, gc=False):
     """A request that was carried out or refused. It is kept for ever under its key. `body` is its answer. If the
     request comes again, it gets the same one."""
 

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import aiohttp
+from yarl import URL
 
 from services.shared.events.signatures import sign
 from services.shared.private_files import Renewed, newest
@@ -24,8 +25,9 @@ from services.tools.sandbox_psp.records import Change, Event, encode
 # Each waiting event is a task of a few KiB, so this is some 50 MB. If the merchant is down for longer, events are
 # dropped, and the merchant has to ask for the state of its charges.
 WAITING_MAX: Final = 10_000
-AT_ONCE_MAX: Final = 16  # more requests at a time would overload the merchant
+AT_ONCE_MAX: Final = 256  # 2,500 a second, if the merchant answers in 100 ms. More would overload the merchant
 TIMEOUT_S: Final = 5.0  # the merchant only has to store the event
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=TIMEOUT_S)
 # Pauses of 0.5, 1, 2 … 60 s, some ten minutes in all. A real provider tries for days, but no test waits that long.
 ATTEMPTS_MAX: Final = 16
 BACKOFF_MIN_S: Final = 0.5
@@ -46,7 +48,7 @@ class Webhooks:
         self._books = books
         self._failures = failures
         self._session = session
-        self._url = url
+        self._url = URL(url)
         self._secrets = secrets
         self._tasks: set[asyncio.Task[None]] = set()
         self._at_once = asyncio.Semaphore(AT_ONCE_MAX)
@@ -128,11 +130,10 @@ class Webhooks:
             "Content-Type": "application/json",
             **sign(newest(self._secrets), event.id, body, time.time()),
         }
-        timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         async with self._at_once:
             try:
                 async with self._session.post(
-                    self._url, data=body, headers=headers, timeout=timeout, allow_redirects=False
+                    self._url, data=body, headers=headers, timeout=_TIMEOUT, allow_redirects=False
                 ) as answer:
                     return 200 <= answer.status < 300
             except (aiohttp.ClientError, OSError, TimeoutError):

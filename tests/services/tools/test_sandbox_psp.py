@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 
 from services.orders.payments.provider import (
     Authorise,
@@ -24,6 +25,7 @@ from services.orders.payments.provider import (
     Void,
 )
 from services.orders.payments.sandbox import SandboxProvider
+from services.tools.sandbox_psp.connection_faults import ConnectionFaults
 from services.tools.sandbox_psp.failures import CARDS, OF_ANSWERS, TOKENS, Failure, Failures, Plan, Settings
 from services.tools.sandbox_psp.records import OperationKind
 from tests.cluster.harness import until
@@ -377,3 +379,12 @@ async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Pat
             assert isinstance(result, Succeeded | Declined)
             assert by_key[payment.key].authorised == (1000 if isinstance(result, Succeeded) else 0)
         assert set(await psp.counted("failures")) == set(rates)
+
+
+async def test_thousands_of_slow_answers_wait_at_once() -> None:
+    faults = ConnectionFaults()
+    held = [asyncio.create_task(faults.pause(600_000)) for _ in range(3000)]
+    await faults.pause(0)  # the others have begun before this one ends
+    assert not any(one.done() for one in held)
+    await faults.close(web.Application())
+    await asyncio.gather(*held)
