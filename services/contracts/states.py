@@ -76,7 +76,8 @@ ORDER: Final = StateMachine(
     Transition(
         None, _OE.PLACE, _O.PENDING_PAYMENT,
         "products and cart are unchanged, stock is sufficient",
-        "stock moves from on hand to reserved; prices are fixed; the cart is ordered; the job for expiry is written",
+        "stock moves from on hand to reserved; prices are fixed; the cart is ordered; "
+        "the job for expiry is written, or the payment that came with the order",
     ),
     Transition(
         _O.PENDING_PAYMENT, _OE.PAY, _O.CONFIRMED,
@@ -130,6 +131,7 @@ class PaymentState(StrEnum):
 
 class PaymentEvent(StrEnum):
     CREATE = "be_created"
+    QUEUE = "wait_for_another"
     SEND = "be_sent"
     GET_NO_ANSWER = "get_no_answer"
     REQUIRE_ACTION = "require_action"
@@ -153,15 +155,19 @@ ENDED_EARLY: Final = frozenset({_O.EXPIRED, _O.CANCELLED})
 PAYMENT: Final = StateMachine(
     "payment",
     Transition(
-        None, _PE.CREATE, _P.CREATED,
-        "the order waits for payment",
-        "the request's key is stored; another payment in progress is voided, and this one is sent after that",
+        None, _PE.CREATE, _P.AUTHORISING,
+        "the order waits for payment, and no other payment is live",
+        "the request's key and the payment's job are stored; from now on the provider may have the request",
+    ),
+    Transition(
+        None, _PE.QUEUE, _P.CREATED,
+        "the order waits for payment, and another payment is in progress", "the other payment is voided",
     ),
     Transition(
         _P.CREATED, _PE.SEND, _P.AUTHORISING,
-        "no other payment is live", "from now on the provider may have the request",
+        "the other payment has ended", "the payment's job is stored; from now on the provider may have the request",
     ),
-    Transition(_P.CREATED, _PE.WITHDRAW, _P.FAILED, "it was never sent", "a late job sends nothing"),
+    Transition(_P.CREATED, _PE.WITHDRAW, _P.FAILED, "it has no job, so it was never sent"),
     Transition(
         _P.AUTHORISING, _PE.GET_NO_ANSWER, _P.UNKNOWN,
         "the provider did not answer", "a worker asks the provider for the result",
@@ -175,6 +181,12 @@ PAYMENT: Final = StateMachine(
     ),
     Transition(_P.UNKNOWN, _PE.AUTHORISE, _P.AUTHORISED),
     Transition(_P.REQUIRES_ACTION, _PE.AUTHORISE, _P.AUTHORISED),
+    Transition(
+        _P.AUTHORISING, _PE.CAPTURE_ALL, _P.CAPTURED, "the provider has authorised and captured it at once",
+        "the order is paid if it still waits for payment; otherwise the money is refunded",
+    ),
+    Transition(_P.UNKNOWN, _PE.CAPTURE_ALL, _P.CAPTURED),
+    Transition(_P.REQUIRES_ACTION, _PE.CAPTURE_ALL, _P.CAPTURED),
     Transition(_P.AUTHORISING, _PE.DECLINE, _P.FAILED, "", "another attempt is possible"),
     Transition(_P.UNKNOWN, _PE.DECLINE, _P.FAILED),
     Transition(_P.REQUIRES_ACTION, _PE.DECLINE, _P.FAILED),
@@ -204,7 +216,7 @@ PAYMENT: Final = StateMachine(
     Transition(_P.CAPTURING, _PE.LAPSE, _P.VOIDED, "the same, and nothing was captured", "the same"),
     Transition(_P.VOIDING, _PE.FINISH_VOID, _P.VOIDED, "", "a cancelling order may be settled"),
     Transition(
-        _P.VOIDING, _PE.CAPTURE_ALL, _P.CAPTURED, "somebody captured it at the provider",
+        _P.VOIDING, _PE.CAPTURE_ALL, _P.CAPTURED, "it was captured before the void came",
         "the order is paid if it still waits for payment; otherwise the money is refunded",
     ),
     Transition(
@@ -219,6 +231,8 @@ LIVE: Final = frozenset(_P) - {_P.VOIDED, _P.FAILED}
 TAKEN: Final = frozenset({_P.CAPTURED, _P.PARTIALLY_CAPTURED})
 # The result is still open.
 IN_FLIGHT: Final = frozenset({_P.CREATED, _P.AUTHORISING, _P.UNKNOWN, _P.REQUIRES_ACTION, _P.CAPTURING, _P.VOIDING})
+# The result is still open, and the customer can only wait for it.
+AT_THE_PROVIDER: Final = IN_FLIGHT - {_P.REQUIRES_ACTION}
 
 
 # --- refunds, shipments, returns --------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from aiohttp import web
-from msgspec import Meta
+from msgspec import UNSET, Meta
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
@@ -35,7 +35,7 @@ from services.orders.order.records import (
     decode_order,
     event_key,
     events_of,
-    first_event,
+    first_events,
     order_key,
 )
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
@@ -94,7 +94,7 @@ class OrderEndpoints:
         problems=(
             "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
             "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "not_found", "cart_ordered",
-            "cart_changed", "cart_empty",
+            "cart_changed", "cart_empty", "forbidden",
         ),
     )  # fmt: skip
     async def place_order(self, call: Call, body: OrderInput) -> Answer:
@@ -102,7 +102,13 @@ class OrderEndpoints:
 
         If there is too little stock of one product, nothing is ordered. Pay the order before `expires_at`; after that
         it expires, and its goods are sold to others. An order that costs nothing is confirmed at once.
+
+        With `payment`, the same request begins to pay the order. That is the payment with the attempt 1: read it with
+        `wait` to learn its result. If it fails, the order stays, and can be paid with another card. An order that costs
+        nothing gets no payment.
         """
+        if body.payment is not UNSET:
+            body.payment.check_allowed(call.caller)
         return await self._placement.place(call.command, call.caller.user_id, body)
 
     @get("/v1/orders", {200: Page[OrderBody]}, access=Access.SIGNED_IN, problems=("forbidden",))
@@ -249,7 +255,7 @@ class OrderEndpoints:
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
         """List the events of an order, the newest first"""
         order, _ = await self._order(call, id)
-        first = kvstore.Record(event_key(id, 1), encode(first_event(order)), 0, 0, 0) if order.events else None
+        first = [kvstore.Record(event_key(id, one.seq), encode(one), 0, 0, 0) for one in first_events(order)]
         page = await page_of(self._store, events_of(id), query, reverse=True, lowest=first)
         events = [event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data]
         return json_response(encode(page.showing(events)))

@@ -32,6 +32,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.loading import OpenProvider, open_sandbox
+from services.orders.payments.results import PaymentResults
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
 from services.orders.user_events import UserEventEndpoints
@@ -97,7 +98,8 @@ def create_app(
     api.add(StockApi(catalogue), tag="Stock")
     api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams)), tag="Orders")
-    api.add(PaymentEndpoints(orders), tag="Payments and refunds")
+    results = PaymentResults(store)
+    api.add(PaymentEndpoints(orders, results), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     webhooks = WebhookEndpoints(store, settings.provider)
     api.add(webhooks, tag="Webhooks")
@@ -112,4 +114,5 @@ def create_app(
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(webhooks.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
+    app.on_shutdown.append(results.close)
     return app

@@ -22,7 +22,7 @@ from aiohttp import web
 
 import kvstore
 from services.orders.order.bodies import event_of
-from services.orders.order.records import EventRecord, Order, decode_event, event_key, events_of, first_event
+from services.orders.order.records import EventRecord, Order, decode_event, event_key, events_of, first_events
 from services.shared.problems import Problem
 from services.shared.store.records import encode
 from services.shared.web.streams import Frames, Streams, event_frame
@@ -51,7 +51,7 @@ class EventFeed:
         if after > order.events:
             raise Problem("malformed_request", f"The order has no event {after}, which Last-Event-ID names")
         prefix = events_of(order.id)
-        events = [first_event(order)] if order.events and not after else []
+        events = first_events(order)[after:]
         while True:
             found = await self._store.range(event_key(order.id, after + 1), kvstore.prefix_end(prefix), limit=_PAGE)
             events += [decode_event(record.value) for record in found.records]

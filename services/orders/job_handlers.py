@@ -3,7 +3,11 @@
 `services/orders/payments/provider.py` has the rules for callers of a provider. This module keeps them as follows:
 - A request's key and content are in the payment's record before the request is sent, and never change after that.
 - If there is no usable answer, ask the provider for the result of the key. If it has none, send the same request again.
-- A request that the provider refuses has had no effect.
+- A request that the provider refuses has had no effect. But an earlier copy of it may have had one. So a payment fails
+  by a refusal only if the provider has no result for its key.
+
+The usual payment needs one request to the provider, one transaction, and no read: its job has a copy of the order
+(`draft.py`). The transaction compares that the order is still the same.
 
 Only one worker at a time does the job of a payment. But the customer may cancel the order at the same time, for
 example. Then the payment's state has changed when the answer of the provider comes. So the handler writes nothing, and
@@ -20,14 +24,16 @@ import structlog
 from msgspec import Struct
 
 import kvstore
+from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, PaymentState, RefundState
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.order import cancellation_rules
-from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Draft
+from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Draft, FullOrder, copied_order
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Payment
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.provider import (
+    Ability,
     Authorise,
     Capture,
     Charge,
@@ -81,6 +87,9 @@ _POLLS_MAX: Final = 8
 # Looks that fail within this time share one new job, which is due at the end of it. Otherwise each webhook and each
 # customer who comes back from the bank would leave a job while the provider is away.
 POLL_AGAIN_MS: Final = 10_000
+# A payment of at most this age is sent without asking the provider about it first. Another worker may have sent it, but
+# every provider remembers a key for longer than this.
+_NEW_MS: Final = 60_000
 
 log = structlog.get_logger("services.orders")
 
@@ -119,21 +128,24 @@ class OrderJobs:
     async def do_payment(self, run: JobRun) -> None:
         """Do the next thing for a payment. Its state says what that is."""
         order_id, attempt = _subject(run)
-        found = await self._orders.read(order_id)
+        is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_MS
+        found = copied_order(run.job.arguments, run.revision) if is_new else None
+        found = found or await self._orders.read(order_id)
         payment = found.payments.get(attempt) if found is not None else None
         if found is None or payment is None:  # a webhook about a charge of somebody else
             log.warning("no such payment", order_id=order_id, attempt=attempt)
             await run.finish()
             return
+        join(found.order.trace)
         match payment.state:
-            case PaymentState.CREATED if found.order.live_payment == attempt:
-                await self._send(run, payment)
             case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
-                await self._continue(run, payment)
+                is_first = is_new and payment.state is PaymentState.AUTHORISING and not payment.is_unwanted
+                result = None if is_first else await self._find(payment, payment.request_key)
+                await self._authorised(run, found, payment, result or await self._authorise(payment))
             case PaymentState.REQUIRES_ACTION:
-                await self._authorised(run, payment, await self._present_result(payment))
+                await self._authorised(run, found, payment, await self._present_result(payment))
             case PaymentState.CAPTURING:
-                await self._capture(run, payment)
+                await self._capture(run, found, payment)
             case PaymentState.VOIDING:
                 await self._void(run, payment)
             case PaymentState.AUTHORISED | PaymentState.PARTIALLY_CAPTURED | PaymentState.CAPTURED:
@@ -168,31 +180,8 @@ class OrderJobs:
                 return
         raise Again(PAYMENT_MOVED, 0.0)
 
-    async def _send(self, run: JobRun, payment: Payment) -> None:
-        """Send a new payment. First record that it is being sent, and then send it."""
-
-        def mark(draft: Draft) -> None:
-            _check_state(draft, payment)
-            payment_rules.sent(draft, payment.attempt)
-
-        await self._orders.apply(payment.order_id, mark)
-        found = await self._orders.read(payment.order_id)
-        assert found is not None  # orders are never deleted
-        payment = found.payments[payment.attempt]
-        if payment.state is not PaymentState.AUTHORISING:
-            raise Again(PAYMENT_MOVED, 0.0)
-        await self._authorise(run, payment)
-
-    async def _continue(self, run: JobRun, payment: Payment) -> None:
-        """Continue a payment that may have been sent. Ask the provider for the result. If it has none, send it
-        again."""
-        result = await self._find(payment, payment.request_key)
-        if result is None:
-            await self._authorise(run, payment)
-        else:
-            await self._authorised(run, payment, result)
-
-    async def _authorise(self, run: JobRun, payment: Payment) -> None:
+    async def _authorise(self, payment: Payment) -> Result | ProviderRefused:
+        """Send a payment, perhaps not for the first time. Raises `Again`."""
         request = Authorise(
             key=payment.request_key,
             amount=payment.amount,
@@ -200,10 +189,16 @@ class OrderJobs:
             token=payment.token,
             reference=f"Order {order_number(payment.order_id)}",
             return_url=payment.return_url,
+            capture=payment.capture is CaptureMode.AUTOMATIC and Ability.CAPTURE_AT_ONCE in self._provider.abilities,
         )
-        await self._authorised(run, payment, await self._ask(payment, self._provider.authorise, request))
+        result = await self._ask(payment, self._provider.authorise, request)
+        if isinstance(result, ProviderRefused):
+            return await self._find(payment, payment.request_key) or result
+        return result
 
-    async def _authorised(self, run: JobRun, payment: Payment, result: Result | ProviderRefused) -> None:
+    async def _authorised(
+        self, run: JobRun, found: FullOrder, payment: Payment, result: Result | ProviderRefused
+    ) -> None:
         """Record the result of an authorisation."""
         order_id, attempt = payment.order_id, payment.attempt
 
@@ -226,9 +221,9 @@ class OrderJobs:
                 case ProviderRefused():
                     payment_rules.declined(draft, attempt, PROVIDER_REFUSED, "The provider refused the request")
 
-        await self._orders.finish(run, order_id, decide)
+        await self._orders.finish(run, order_id, decide, found)
 
-    async def _capture(self, run: JobRun, payment: Payment) -> None:
+    async def _capture(self, run: JobRun, found: FullOrder, payment: Payment) -> None:
         request = Capture(
             key=payment.request_key, amount=payment.capture_amount, currency=payment.currency, charge=payment.charge
         )
@@ -245,7 +240,7 @@ class OrderJobs:
                 case _:
                     raise Again(PROVIDER_PENDING)
 
-        await self._orders.finish(run, payment.order_id, decide)
+        await self._orders.finish(run, payment.order_id, decide, found)
 
     async def _void(self, run: JobRun, payment: Payment) -> None:
         taken: Charge | None = None
@@ -317,7 +312,7 @@ class OrderJobs:
                 case _:
                     raise Again(PROVIDER_PENDING)
 
-        await self._orders.finish(run, order_id, decide)
+        await self._orders.finish(run, order_id, decide, found)
 
     # --- requests to the provider -------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ import msgspec
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.orders import ActionBody, EventBody, OrderAction, OverviewBody, PaymentBody, StaffOrderBody
-from services.contracts.states import IN_FLIGHT, OrderState, PaymentState
+from services.contracts.states import AT_THE_PROVIDER, OrderState
 from services.pages.visit import Visit
 from services.pages.wording import N_
 from services.shared.web.paging import Page
@@ -43,12 +43,7 @@ class OrderView(OverviewBody, frozen=True):
     @property
     def is_paying(self) -> bool:
         """Whether the provider works on a payment. A payment that waits for the customer does not count."""
-        return self.payment is not None and self.payment.state in IN_FLIGHT - {PaymentState.REQUIRES_ACTION}
-
-    @property
-    def is_replacing_card(self) -> bool:
-        """Whether the newest payment waits until the provider has ended an earlier one."""
-        return any(one.state in IN_FLIGHT for one in self.payments[:-1])
+        return self.payment is not None and self.payment.state in AT_THE_PROVIDER
 
     @property
     def progress(self) -> int:

@@ -13,7 +13,7 @@ from services.pages.order_view import OrderView
 from services.pages.reader import Reader
 from services.pages.wording import N_
 
-Party = Literal["customer", "shop", "worker", "provider", "carrier"]
+Party = Literal["customer", "shop", "provider", "carrier"]
 _WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
 
 
@@ -60,9 +60,7 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
     order, payment, to_ship = view.order, view.payment, _to_ship(view.order)
     until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
-    if payment is not None and payment.state is PaymentState.CREATED and not view.is_replacing_card:
-        yield "worker", N_("The payment is saved, but it has not been sent to the payment provider yet."), {}
-    elif payment is not None and payment.state is PaymentState.UNKNOWN:
+    if payment is not None and payment.state is PaymentState.UNKNOWN:
         yield "provider", N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
     elif payment is not None and payment.state is PaymentState.VOIDING:
         yield "provider", N_("The payment provider is releasing the money that it holds."), {}

@@ -84,7 +84,6 @@ SERVICES: Final = {"orders": N_("Orders"), "users": N_("Accounts")}
 PARTIES: Final = {
     "customer": N_("Waiting for the customer"),
     "shop": N_("Waiting for the shop"),
-    "worker": N_("Waiting for the shop's background worker"),
     "provider": N_("Waiting for the payment provider"),
     "carrier": N_("Waiting for the carrier"),
 }

@@ -11,7 +11,8 @@ It writes
 - the stock of each product: `Add(on_hand, -quantity, min=…)` and `Add(reserved, +quantity, max=…)`. The quantities of
   one product are summed first. If there is too little stock, the store refuses the whole transaction. The bounds also
   make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`);
-- the order with its prices, its delivery address, its index entries, and the job for its expiry;
+- the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
+  a payment, that payment and its job take the place of the job for expiry;
 - the cart as ordered, and the idempotency record. The answer to a copy of the request is made again from the order.
 
 An order that costs nothing is confirmed at once, and its stock is allocated.
@@ -60,6 +61,8 @@ from services.orders.order.records import (
     decode_order,
     order_key,
 )
+from services.orders.payments.api import PaymentInput
+from services.orders.payments.payment_rules import new_payment
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
@@ -96,7 +99,7 @@ class OrderLineInput(LineItemInput, frozen=True):
 class OrderInput(RequestBody, frozen=True):
     """An order to place. Send either `lines` or `cart_id`. If several lines have the same product, the order has one
     line for it. Send `cart_version`, `expected_total` and `expected_currency` as the customer saw them: if the cart or
-    the total has changed, the order is refused."""
+    the total has changed, the order is refused. With `payment`, the order is paid in the same request."""
 
     bytes_max: ClassVar[int] = LINES_MAX * 1024  # a line with the longest SKU and name has 904 bytes of UTF-8
     schema_adds: ClassVar[dict[str, Any]] = {
@@ -111,6 +114,7 @@ class OrderInput(RequestBody, frozen=True):
     ship_to: AddressInput | UnsetType = UNSET
     expected_total: Annotated[int, Meta(ge=0, le=TOTAL_MAX)] | UnsetType = UNSET
     expected_currency: Currency | UnsetType = UNSET
+    payment: PaymentInput | UnsetType = UNSET
 
 
 class RequestedLines(Struct, frozen=True):
@@ -181,7 +185,10 @@ class OrderPlacement:
             ship_to = b""
             if given.ship_to is not UNSET:
                 ship_to = await self._personal.encode(ShipTo(**msgspec.structs.asdict(given.ship_to)), SHOP)
-            return self._attempt(ship_to, requested, products, order, unchanged)
+            payment, how = None, given.payment
+            if how is not UNSET and order.total:
+                payment = new_payment(order, order.created_ms, how.token, how.capture, how.return_url or "")
+            return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged)
 
         return await command.run(self._store, prepare, self._first_answer)
 
@@ -286,14 +293,14 @@ class OrderPlacement:
 
     def _attempt(
         self,
-        ship_to: bytes,
+        created: list[kvstore.Operation],
         requested: RequestedLines,
         products: Sequence[StoredProduct],
         order: Order,
         unchanged: Sequence[kvstore.Compare],
     ) -> Attempt:
-        """Return the transaction that places the order. It fails if a product or the cart has changed, if another
-        order has the same id, or if the account is erased."""
+        """Return the transaction that places the order with the writes `created`. It fails if a product or the cart has
+        changed, if another order has the same id, or if the account is erased."""
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), *unchanged]
         success: list[kvstore.Operation] = []
@@ -305,7 +312,7 @@ class OrderPlacement:
             else:
                 success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=0))
                 success.append(kvstore.Add(allocated_key(line.sku), line.quantity))
-        success += creation(order, ship_to)
+        success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
             success += cart_operations(ordered(requested.cart, order.id), requested.lease)

@@ -62,9 +62,8 @@ def expire(draft: Draft) -> None:
     if draft.now_ms < order.expires_ms:
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         return
-    for payment in (draft.waiting_payment, draft.live_payment):
-        if payment is not None and payment.state is PaymentState.CREATED:
-            payment_rules.withdraw(draft, payment)
+    if (waiting := draft.waiting_payment) is not None:
+        payment_rules.withdraw(draft, waiting)
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, payment.attempt), once=True)

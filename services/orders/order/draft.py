@@ -15,6 +15,7 @@ Every draft does this:
 - It writes an event for each new state into the order's history.
 - It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
+- It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
@@ -23,16 +24,16 @@ Every draft does this:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import cached_property
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, ValidationError, convert
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentState
+from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.order.bodies import order_of, part_body
 from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_of_order
@@ -51,7 +52,6 @@ from services.orders.order.records import (
     StockHeld,
     address_key,
     attention_key,
-    decode_order,
     decode_payment,
     decode_refund,
     decode_return,
@@ -78,10 +78,15 @@ _HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
 EXPIRY_JOB: Final = "expire"
+WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
 # There are fewer than half as many codes (docs/orders.md lists them), so none is ever dropped. The limit is for a
 # mistake: if a code were made from data, the record would grow with each failure.
 ATTENTION_CODES_MAX: Final = 60
+# The job of an order's first payment has a copy of the order, if that has at most this many bytes (some 35 lines). A
+# larger copy would cost the store more than the read that it saves.
+_COPY_BYTES_MAX: Final = 4096
+_COPY: Final = "_order"
 
 
 class FullOrder(Struct, frozen=True):
@@ -102,31 +107,54 @@ def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
     return found
 
 
-def order_ranges(order_id: int) -> list[kvstore.Range]:
-    """Return the ranges to read for an order: its record, its parts of each kind, and its address. `full_order` makes a
-    `FullOrder` from the results. An order has a limited number of parts."""
-    prefixes = (part_prefix(kind, order_id) for kind in ("payment", "refund", "shipment", "return"))
+def usual_keys(order_id: int) -> list[kvstore.Range]:
+    """Return the reads of an order's record, its address, and its first payment. Most orders have nothing else."""
     return [
         kvstore.Range(order_key(order_id)),
-        *(kvstore.Range(one, kvstore.prefix_end(one)) for one in prefixes),
         kvstore.Range(address_key(order_id), keys_only=True),
+        kvstore.Range(part_key("payment", order_id, 1)),
     ]
 
 
-def full_order(results: Sequence[tuple[kvstore.Record, ...]]) -> FullOrder | None:
-    """Return the order that the ranges of `order_ranges` found, or None if there is no such order."""
-    found, payments, refunds, shipments, returns, addresses = results
-    if not found:
-        return None
+def other_parts(order: Order) -> dict[type[Part], bytes]:
+    """Return the prefixes of the kinds of parts of which the order has more than `usual_keys` reads."""
+    counts = (order.payments > 1, order.refunds, order.shipments, order.returns)
+    kinds = zip((Payment, Refund, Shipment, Return), counts, strict=True)
+    return {kind: part_prefix(kind.machine.noun, order.id) for kind, count in kinds if count}
+
+
+def full_order(
+    order: Order, revision: int, parts: Mapping[type[Part], Sequence[kvstore.Record]], *, has_address: bool
+) -> FullOrder:
+    """Return an order with the parts in these records. `revision` is that of the order's record."""
     return FullOrder(
-        decode_order(found[0].value),
-        found[0].mod_revision,
-        {part.attempt: part for part in (decode_payment(record.value) for record in payments)},
-        {part.number: part for part in (decode_refund(record.value) for record in refunds)},
-        {part.number: part for part in (decode_shipment(record.value) for record in shipments)},
-        {part.number: part for part in (decode_return(record.value) for record in returns)},
-        bool(addresses),
+        order,
+        revision,
+        {part.attempt: part for part in (decode_payment(record.value) for record in parts.get(Payment, ()))},
+        {part.number: part for part in (decode_refund(record.value) for record in parts.get(Refund, ()))},
+        {part.number: part for part in (decode_shipment(record.value) for record in parts.get(Shipment, ()))},
+        {part.number: part for part in (decode_return(record.value) for record in parts.get(Return, ()))},
+        has_address,
     )
+
+
+def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | None:
+    """Return the order as the transaction of `revision` wrote it, from the arguments of the payment's job that the same
+    transaction wrote. Return None if the job has no copy that this version can read."""
+    if _COPY not in arguments:
+        return None
+    try:
+        order, payment, has_address = convert(arguments[_COPY], tuple[Order, Payment, bool])
+    except ValidationError:
+        return None
+    return FullOrder(order, revision, {payment.attempt: payment}, {}, {}, {}, has_address)
+
+
+def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_address: bool) -> kvstore.Put:
+    """Return the job of an order's first payment. `size_bytes` is the size of the order's record. The copy has no
+    personal data: the address is a record of its own."""
+    copy: dict[str, Any] = {_COPY: (order, payment, has_address)} if size_bytes <= _COPY_BYTES_MAX else {}
+    return jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
 
 class Draft:
@@ -157,8 +185,7 @@ class Draft:
     @property
     def waiting_payment(self) -> Payment | None:
         """The payment that is sent after the live one has ended: the customer tries another card."""
-        created = (one for one in self.payments.values() if one.state is PaymentState.CREATED)
-        return next((one for one in created if one.attempt != self.order.live_payment), None)
+        return next((one for one in self.payments.values() if one.state is PaymentState.CREATED), None)
 
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
@@ -167,7 +194,7 @@ class Draft:
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
-        if self.order.state is OrderState.PENDING_PAYMENT:
+        if self.order.state is OrderState.PENDING_PAYMENT and not self._before.order.is_first_paying:
             job = jobs.cancel(Service.ORDERS, EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
             self._writes[job.start] = job
         self.set(state=state)
@@ -208,16 +235,19 @@ class Draft:
             self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
 
     def _follow(self, payment: Payment) -> None:
-        """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and becomes
-        due."""
+        """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and is sent,
+        unless the time to pay is over."""
         live = self.order.live_payment
         if payment.state in LIVE and live != payment.attempt:
             assert not live or payment.state is PaymentState.CREATED, "an order has at most one live payment"
             self.set(live_payment=live or payment.attempt)
         elif payment.state not in LIVE and live == payment.attempt:
+            self.set(live_payment=0)
             following = self.waiting_payment
-            self.set(live_payment=following.attempt if following is not None else 0)
-            if following is not None:
+            if following is not None and self.now_ms >= self.order.expires_ms:
+                self.move(following, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
+            elif following is not None:
+                self.move(following, PaymentEvent.SEND)
                 self.schedule(PAYMENT_JOB, payment_subject(self.order.id, following.attempt))
 
     def add_event(self, type_: str, **data: Any) -> None:
@@ -335,7 +365,13 @@ class Draft:
             for key_of, delta in zip(_STOCK_KEYS, changes, strict=True)
             if delta
         ]
-        writes.append(kvstore.Put(order_key(order.id), encode(order)))
+        stored = encode(order)
+        writes.append(kvstore.Put(order_key(order.id), stored))
+        if order.payments and not before.payments:
+            job = _first_payment_job(order, len(stored), self.payments[1], has_address=self.has_address)
+            self._writes[job.key] = job
+        if before.is_first_paying and not order.is_first_paying and order.state is OrderState.PENDING_PAYMENT:
+            self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         if order.state is not before.state:
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
@@ -371,19 +407,25 @@ class Draft:
         return happened
 
 
-def creation(order: Order, ship_to: bytes) -> list[kvstore.Operation]:
-    """Return the writes of a new order: its record, its index entries, its event, its address, and the job for its
-    expiry. `ship_to` is a `ShipTo` as it is stored, or empty. The caller adds the stock, and a comparison that the
-    order's id is free.
+def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> list[kvstore.Operation]:
+    """Return the writes of a new order: its record, its index entries, its event, its address, and either its first
+    payment with the job that sends it, or the job for its expiry. `ship_to` is a `ShipTo` as it is stored, or empty.
+    The caller adds the stock, and a comparison that the order's id is free.
 
     A `Draft` could write the same, but that would make placing an order a fifth slower."""
+    if payment is not None:
+        order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
+    stored = encode(order)
     writes: list[kvstore.Operation] = [
-        kvstore.Put(order_key(order.id), encode(order)),
+        kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), b""),
         EVENT_LOG.append(placed(order)),
     ]
-    if order.state is OrderState.PENDING_PAYMENT:
+    if payment is not None:
+        writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
+        writes.append(_first_payment_job(order, len(stored), payment, has_address=bool(ship_to)))
+    elif order.state is OrderState.PENDING_PAYMENT:
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))

@@ -10,8 +10,9 @@ starts again.
 
 Each of them joins the trace of the sale, with the jobs and events that it writes.
 
-An order is read in one transaction. If it is larger than one result of the store (1 MiB), it is read in pages at one
-revision. So even the largest order can be read and changed.
+An order with at most one payment and no other part is read in one request, by key. Other parts are read after that, at
+the same revision, and in pages if they are larger than one result of the store (1 MiB). So even the largest order can
+be read and changed.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from typing import Concatenate, Final, ParamSpec
 import kvstore
 from services.orders.catalogue.records import on_hand_key
 from services.orders.order.bodies import order_body, part_body
-from services.orders.order.draft import Draft, FullOrder, full_order, order_ranges, parts_of
-from services.orders.order.records import DECODERS, Order, Part, decode_order, order_key, part_key
+from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
+from services.orders.order.records import DECODERS, Order, Part, Payment, decode_order, order_key, part_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
@@ -52,19 +53,25 @@ class OrderStore:
 
     async def read(self, order_id: int) -> FullOrder | None:
         """Return the order with its parts, all at one revision, or None if there is no such order."""
-        order, *parts = order_ranges(order_id)
+        result = await self._store.txn(success=usual_keys(order_id))
+        found, address, payment = (one.records for one in result.ranges)
+        if not found:
+            return None
+        order = decode_order(found[0].value)
+        parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
+        if others := other_parts(order):
+            parts.update(zip(others, await self._read_all(list(others.values()), result.revision), strict=True))
+        return full_order(order, found[0].mod_revision, parts, has_address=bool(address))
+
+    async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:
+        """Return the records under each prefix at a revision."""
+        ranges = [kvstore.Range(one, kvstore.prefix_end(one), revision=revision) for one in prefixes]
         try:
-            result = await self._store.txn(success=[order, *parts])
-            return full_order([one.records for one in result.ranges])
+            return [one.records for one in (await self._store.txn(success=ranges)).ranges]
         except kvstore.Refused as refused:
             if refused.code != "result_too_large":
                 raise
-        result = await self._store.txn(success=[order])
-        found = [result.ranges[0].records]
-        for one in parts:
-            pages = self._store.scan(one.start, one.end, revision=result.revision)
-            found.append(tuple([record async for record in pages]))
-        return full_order(found)
+        return [[record async for record in self._store.scan(prefix=one, revision=revision)] for one in prefixes]
 
     async def read_for(self, caller: Caller, order_id: int) -> FullOrder:
         """Return the order if the caller is its owner or staff. Otherwise raises `Problem` `not_found`, as for an order
@@ -75,7 +82,7 @@ class OrderStore:
         return found
 
     async def read_part_for(self, caller: Caller, order_id: int, kind: type[Part], number: int) -> tuple[bytes, int]:
-        """Return the body of one payment, refund, shipment or return of an order that the caller may read, and its
+        """Return the body of one refund, shipment or return of an order that the caller may read, and its
         revision. Raises `Problem` `not_found`."""
         keys = (order_key(order_id), part_key(kind.machine.noun, order_id, number))
         order, part = await read_keys(self._store, keys)
@@ -114,11 +121,18 @@ class OrderStore:
 
         return await command.run(self._store, prepare)
 
-    async def apply(self, order_id: int, decide: Callable[[Draft], object], write: Write | None = None) -> bool:
+    async def apply(
+        self,
+        order_id: int,
+        decide: Callable[[Draft], object],
+        write: Write | None = None,
+        known: FullOrder | None = None,
+    ) -> bool:
         """Change an order without a command. `decide` changes the draft. `write` carries out the transaction, and may
-        add to it. Return False if there is no such order. Raises `Again` if others kept changing it."""
+        add to it. `known` is the order as the caller has seen it: it is read only if it has changed since. Return False
+        if there is no such order. Raises `Again` if others kept changing it."""
         for _ in range(ATTEMPTS_MAX):
-            found = await self.read(order_id)
+            found, known = known or await self.read(order_id), None
             if found is None:
                 return False
             tracing.join(found.order.trace)
@@ -128,10 +142,12 @@ class OrderStore:
                 return True
         raise Again("contended", _PAUSE_S)
 
-    async def finish(self, run: JobRun, order_id: int, decide: Callable[[Draft], object]) -> None:
-        """Change an order and end a job, in one transaction. `decide` changes the draft. Raises `Again` and
+    async def finish(
+        self, run: JobRun, order_id: int, decide: Callable[[Draft], object], known: FullOrder | None = None
+    ) -> None:
+        """Change an order and end a job, in one transaction. The arguments are those of `apply`. Raises `Again` and
         `ClaimLost`."""
-        if not await self.apply(order_id, decide, run.finish):
+        if not await self.apply(order_id, decide, run.finish, known):
             await run.finish()
 
     async def _write(self, compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:

@@ -20,7 +20,8 @@ _STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
 def placed(order: Order) -> Happened:
     """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
     lines = {line.sku: line.quantity for line in order.lines}
-    return events.ORDER_PLACED, "", {"of": (order.id, order.user_id, order.total, order.currency, lines)}
+    form = "paying" if order.with_payment else "of"
+    return events.ORDER_PLACED, "", {form: (order.id, order.user_id, order.total, order.currency, lines)}
 
 
 def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> Happened:
@@ -60,7 +61,7 @@ def _expand(stored: Happened) -> Iterator[Happened]:
     if type_ != events.ORDER_PLACED:
         yield stored
         return
-    order_id, user_id, total, currency, quantities = data["of"]
+    order_id, user_id, total, currency, quantities = data.get("paying") or data["of"]
     subject, ids = events.order(order_id), {"order_id": order_id, "user_id": user_id}
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
     yield type_, subject, {**ids, "total": total, "currency": currency, "lines": lines}
@@ -68,6 +69,12 @@ def _expand(stored: Happened) -> Iterator[Happened]:
         yield "order.confirmed", subject, ids
     for sku, quantity in quantities.items():
         yield stock_changed(sku, -quantity, *((quantity, 0) if total else (0, quantity)), order_id=order_id)
+    if "paying" in data:
+        yield (
+            "payment.authorising",
+            subject,
+            {**ids, "attempt": 1, "amount": total, "captured": 0, "currency": currency},
+        )
 
 
 EVENT_LOG: Final = EventLog(Service.ORDERS, _expand)

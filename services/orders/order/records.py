@@ -9,7 +9,7 @@
 | `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
 | `order-address/{order}` | `ShipTo` |
 | `order-note/{order}/{n}` | `Note` |
-| `order-event/{order}/{seq}` | `EventRecord`, from the second event on: see `first_event` |
+| `order-event/{order}/{seq}` | `EventRecord`, without the events of the placement: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
@@ -114,6 +114,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `forget_by_ms`: 0, unless the user's account is erased. Then the address is deleted as soon as the order is no
       longer under way, and at this moment at the latest (`erasure.py`).
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
+    - `with_payment`: the transaction that placed the order also stored its first payment.
     """
 
     id: int
@@ -143,6 +144,13 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     cart_id: int = 0
     forget_by_ms: int = 0
     trace: str = ""
+    with_payment: bool = False
+
+    @property
+    def is_first_paying(self) -> bool:
+        """Whether the order was placed with its payment, and nothing has happened since. Such an order cannot expire,
+        so it has no job for that yet. Most orders never need one."""
+        return self.with_payment and self.events == 2
 
     @property
     def is_under_way(self) -> bool:
@@ -182,9 +190,10 @@ class Note(Struct, frozen=True, tag_field="v", tag=1):
     created_ms: int
 
 
-class Payment(Struct, frozen=True, tag_field="v", tag=1):
+class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """One attempt to pay an order. Amounts are in minor units.
 
+    - `user_id`: the owner of the order.
     - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
@@ -199,6 +208,7 @@ class Payment(Struct, frozen=True, tag_field="v", tag=1):
 
     order_id: int
     attempt: int
+    user_id: int
     state: PaymentState
     amount: int
     currency: str
@@ -342,9 +352,12 @@ class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1)
     actor: int = 0
 
 
-def first_event(order: Order) -> EventRecord:
-    """Return the event of the order's placement. It has no record, because the order says the same."""
-    return EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)
+def first_events(order: Order) -> list[EventRecord]:
+    """Return the events of the order's placement. They have no records, because the order says the same."""
+    events = [EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)]
+    if order.with_payment:
+        events.append(EventRecord(order.id, 2, "payment.authorising", order.created_ms, {"attempt": 1}, order.user_id))
+    return events[: order.events]
 
 
 class InboxMark(Struct, frozen=True, tag_field="v", tag=1):
@@ -382,6 +395,7 @@ def user_orders_of(user_id: int) -> bytes:
 STATE_INDEX: Final = b"orders/order-state/"
 ATTENTION: Final = b"orders/order-attention/"
 OPEN_RETURNS: Final = b"orders/open-return/"
+PAYMENTS: Final = b"orders/payment/"
 EVENTS: Final = b"orders/order-event/"
 ADDRESSES: Final = b"orders/order-address/"
 NOTES: Final = b"orders/order-note/"

@@ -1,8 +1,11 @@
 """Endpoints of payments and refunds, and of the provider's webhooks.
 
-No endpoint calls the provider. It stores a job and answers, and a worker does the job. Clients read the result later,
-or follow the order's events. A webhook, and a customer who comes back from the bank, have the same effect: a worker
-asks the provider about the payment now.
+No endpoint calls the provider. It stores a job and answers, and a worker does the job. Clients wait for the result
+(`results.py`), or follow the order's events. A webhook, and a customer who comes back from the bank, have the same
+effect: a worker asks the provider about the payment now.
+
+Most webhooks only repeat the provider's answer to a request of the shop. They need nothing, not even a read, also if
+they come before that answer: the job that sent the request stays until the answer is stored.
 """
 
 from __future__ import annotations
@@ -17,30 +20,36 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.orders import CaptureMode, PaymentBody, RefundBody
+from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, RefundState
 from services.orders.order.bodies import part_body
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject
-from services.orders.order.order_store import OrderStore
-from services.orders.order.records import InboxMark, Payment, Refund, inbox_key
+from services.orders.order.order_store import OrderStore, may_see
+from services.orders.order.records import InboxMark, Payment, Refund, decode_payment, decode_refund, inbox_key, part_key
 from services.orders.payments import payment_rules
 from services.orders.payments.loading import OpenProvider
-from services.orders.payments.provider import AMOUNT_MAX, InvalidWebhook, Operation, Provider
+from services.orders.payments.provider import AMOUNT_MAX, InvalidWebhook, News, Operation, Provider, WebhookEvent
+from services.orders.payments.results import WAIT_MAX_S, PaymentResults
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
-from services.shared.store.records import encode
+from services.shared.store.records import encode, read_keys
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
 from services.shared.web.connections import outgoing
-from services.shared.web.endpoints import Access, Call, get, post
-from services.shared.web.etags import tagged_response
+from services.shared.web.endpoints import Access, Call, Query, get, post
+from services.shared.web.etags import client_has, etag, tagged_response
 from services.shared.web.in_flight import read_body
+from services.shared.web.tokens import Caller
 from services.shared.work import jobs
 
 # Providers send a webhook again for up to three days. A month also helps to find out later what was received.
 INBOX_KEPT_S: Final = 30 * 24 * 3600.0
 _INBOX_LEASE_FILLS_S: Final = 24 * 3600.0
+# If a webhook that repeats an answer is older than this, the provider or the shop was away. Then the request's job may
+# be in a long pause, or parked.
+_ANSWER_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
 Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
@@ -49,7 +58,8 @@ ReturnUrl = Annotated[
     Meta(
         max_length=500,
         pattern=r"\Ahttps?://[!-~]+\Z",
-        description="The page to which the provider sends the customer back.",
+        description="The page to which the provider sends the customer back. The order's id takes the place of "
+        "`{order_id}` in it.",
     ),
 ]
 
@@ -61,6 +71,17 @@ class PaymentInput(RequestBody, frozen=True):
     token: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"\A[!-~]+\Z", examples=["tok_ok"])]
     capture: CaptureMode = CaptureMode.AUTOMATIC
     return_url: ReturnUrl | None = None
+
+    def check_allowed(self, caller: Caller) -> None:
+        """Raise `Problem` `forbidden` if the caller may not pay in this way."""
+        if self.capture is CaptureMode.MANUAL and not caller.is_staff:
+            raise Problem("forbidden", "Only staff may use manual capture")
+
+
+class WaitQuery(Query, frozen=True):
+    wait: Annotated[
+        int, Meta(ge=0, le=WAIT_MAX_S, description="How many seconds to wait for the payment's result, at most.")
+    ] = 0
 
 
 class CaptureInput(RequestBody, frozen=True):
@@ -88,8 +109,9 @@ class SettlementInput(RequestBody, frozen=True):
 
 
 class PaymentEndpoints:
-    def __init__(self, orders: OrderStore) -> None:
+    def __init__(self, orders: OrderStore, results: PaymentResults) -> None:
         self._orders = orders
+        self._results = results
 
     @post(
         "/v1/orders/{id}/payments",
@@ -101,19 +123,19 @@ class PaymentEndpoints:
     async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Answer:
         """Pay an order
 
-        This begins an attempt to pay the whole order. To learn the result, read the payment or follow the order's
-        events.
+        This begins an attempt to pay the whole order. To learn the result, read the payment with `wait`, or follow the
+        order's events. The request that places an order can also begin to pay it.
 
         The customer may try another card at any time until the order is paid. The earlier attempt is voided, and the
-        new one is sent after that. So the customer is never charged twice. While a card is being charged, the same card
-        is refused (`payment_in_progress`).
+        new one is sent after that. If the earlier one has taken the money by then, it pays the order, and the new one
+        fails as `withdrawn`. So the customer is never charged twice. While a card is being charged, the same card is
+        refused (`payment_in_progress`).
 
         With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later.
         """
 
         def pay(draft: Draft) -> Payment:
-            if body.capture is CaptureMode.MANUAL and not call.caller.is_staff:
-                raise Problem("forbidden", "Only staff may use manual capture")
+            body.check_allowed(call.caller)
             return payment_rules.pay(draft, body.token, body.capture, body.return_url or "")
 
         return await self._orders.change(call.command, call.caller, id, pay)
@@ -125,9 +147,24 @@ class PaymentEndpoints:
         return json_response(encode(list(map(part_body, found.payments.values()))))
 
     @get("/v1/orders/{id}/payments/{attempt}", {200: PaymentBody, 304: None}, access=Access.SIGNED_IN)
-    async def read_payment(self, call: Call, id: Id, attempt: Number) -> web.Response:
-        """Read an attempt to pay an order"""
-        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Payment, attempt))
+    async def read_payment(self, call: Call, id: Id, attempt: Number, query: WaitQuery) -> web.Response:
+        """Read an attempt to pay an order
+
+        With `wait`, the answer comes as soon as the payment has a result, or needs the customer (`requires_action`).
+        With `If-None-Match` as well, it also waits while the payment has that ETag. After `wait` seconds, the answer is
+        the payment as it is. That may also happen earlier, for example if the process stops. Then ask again after a
+        second.
+        """
+        caller, request = call.caller, call.request
+
+        def is_enough(payment: Payment, revision: int) -> bool:
+            is_open = payment.state in AT_THE_PROVIDER or client_has(request, etag(revision))
+            return not (is_open and may_see(caller, payment.user_id))
+
+        found = await self._results.read(request, caller.user_id, id, attempt, query.wait, is_enough)
+        if found is None or not may_see(caller, found[0].user_id):
+            raise Problem("not_found", "There is no such payment, or you may not read it")
+        return tagged_response(request, encode(part_body(found[0])), found[1])
 
     @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
     async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Answer:
@@ -227,17 +264,29 @@ class WebhookEndpoints:
             event = self._provider.verify(call.request.headers, body, time.time())
         except InvalidWebhook as error:
             raise Problem("invalid_webhook", str(error)) from None
-        if event is not None:
-            order, attempt, operation = event.key.split(":")
-            name, _, number = operation.partition("-")
-            if name == Operation.REFUND:
-                job = jobs.put(Service.ORDERS, REFUND_JOB, payment_subject(int(order), int(number or 1)), once=True)
-            else:
-                job = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(int(order), int(attempt)), once=True)
-            key = inbox_key(provider, event.id)
-            mark = encode(InboxMark(event.kind, event.key, now_ms()))
-            await self._store.txn(
-                compare=[kvstore.absent(key)],
-                success=[kvstore.Put(key, mark, lease=await self._lease.take()), job],
-            )
+        if event is not None and not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
+            await self._take(event)
         return web.Response(status=204)
+
+    async def _take(self, event: WebhookEvent) -> None:
+        """Have a worker ask the provider, unless the event has come before, or tells a result that is stored."""
+        order, attempt, operation = event.key.split(":")
+        name, _, count = operation.partition("-")
+        is_refund = name == Operation.REFUND
+        order_id, number = int(order), int(count or 1) if is_refund else int(attempt)
+        key = inbox_key(self._provider.name, event.id)
+        mark, part = await read_keys(
+            self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
+        )
+        if mark is not None:
+            return
+        if part is not None and event.news is not News.CHANGE:
+            if is_refund and decode_refund(part.value).state is not RefundState.PENDING:
+                return
+            if not is_refund and decode_payment(part.value).state not in IN_FLIGHT:
+                return
+        job = jobs.put(
+            Service.ORDERS, REFUND_JOB if is_refund else PAYMENT_JOB, payment_subject(order_id, number), once=True
+        )
+        received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
+        await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])

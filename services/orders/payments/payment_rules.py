@@ -8,6 +8,8 @@
   goes back: an authorised amount is voided, a captured one is refunded.
 - A request's key is stored before the provider is called. The rule writes the key and a job; the job's handler calls
   the provider (`job_handlers.py`).
+- A payment that has had a job counts as *possibly sent*: a worker may send it at any moment, also one that has lost
+  the job. So only an answer of the provider ends it. After that answer, a late copy of the request has no effect.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from services.contracts.states import (
     RefundEvent,
     RefundState,
 )
-from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject, settle
+from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
 from services.orders.order.records import Order, Payment, Refund, StockHeld
 from services.orders.payments.provider import Charge, DeclineCode, Operation, next_request_key, request_key
 from services.shared.problems import Problem, field_problem
@@ -61,8 +63,8 @@ PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
 
 def pay(draft: Draft, token: str, capture: CaptureMode, return_url: str = "") -> Payment:
     """Begin an attempt to pay the order. If another attempt is in progress, it is voided, and the new one is sent after
-    that. So the provider never holds money for both. Raises `Problem`: `order_state`, `payment_in_progress`,
-    `too_many_payments`."""
+    that. So the provider never holds money for both. If the other one has taken the money by then, it pays the order,
+    and the new one is not sent. Raises `Problem`: `order_state`, `payment_in_progress`, `too_many_payments`."""
     order = draft.order
     if order.state is not OrderState.PENDING_PAYMENT:
         raise Problem("order_state", f"An order that is {order.state} cannot be paid")
@@ -71,22 +73,28 @@ def pay(draft: Draft, token: str, capture: CaptureMode, return_url: str = "") ->
     if order.payments >= PAYMENTS_MAX:
         raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} attempts to pay it")
     _make_way(draft, token)
+    payment = new_payment(draft.order, draft.now_ms, token, capture, return_url)
+    draft.set(payments=payment.attempt)
+    return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
+
+
+def new_payment(order: Order, now_ms: int, token: str, capture: CaptureMode, return_url: str) -> Payment:
+    """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`."""
     attempt = order.payments + 1
-    draft.set(payments=attempt)
-    payment = Payment(
+    return Payment(
         order_id=order.id,
         attempt=attempt,
-        state=PAYMENT.next(None, PaymentEvent.CREATE),
+        user_id=order.user_id,
+        state=PAYMENT.next(None, PaymentEvent.QUEUE if order.live_payment else PaymentEvent.CREATE),
         amount=order.owed,
         currency=order.currency,
         token=token,
         capture=capture,
         request_key=request_key(order.id, attempt, Operation.AUTHORISE),
-        created_ms=draft.now_ms,
-        updated_ms=draft.now_ms,
-        return_url=return_url,
+        created_ms=now_ms,
+        updated_ms=now_ms,
+        return_url=return_url.replace("{order_id}", str(order.id)),
     )
-    return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
 
 
 def _make_way(draft: Draft, token: str) -> None:
@@ -221,11 +229,11 @@ def refund_due(draft: Draft, overpaid_before: int) -> int:
 
 
 def withdraw(draft: Draft, payment: Payment) -> None:
-    """End a payment that is not wanted any more. If it was never sent, it fails. If it is authorised, it is voided. If
-    money was taken, it is refunded. If the result is still open, the payment is marked as unwanted, and gets a new
-    job, because the old one may be parked."""
+    """End a payment that is not wanted any more. If it waits for another one, it fails. If it is authorised, it is
+    voided. If money was taken, it is refunded. If the result is still open, the payment is marked as unwanted, and gets
+    a new job, because the old one may be parked."""
     if payment.state is PaymentState.CREATED:
-        draft.move(payment, PaymentEvent.WITHDRAW, failure="withdrawn")
+        draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
     elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
         _void(draft, payment, is_unwanted=True)
     elif payment.state in IN_FLIGHT:
@@ -273,11 +281,6 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
 # --- results from the provider ----------------------------------------------------------------------------------------
 
 
-def sent(draft: Draft, attempt: int) -> None:
-    """The payment is about to be sent, so from now on the provider may have it."""
-    draft.move(draft.find(Payment, attempt), PaymentEvent.SEND)
-
-
 def lost(draft: Draft, attempt: int) -> None:
     """The provider gave no usable answer to the authorisation."""
     payment = draft.find(Payment, attempt)
@@ -307,10 +310,15 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
 
 def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     """The provider holds the amount, so the order is confirmed. If the payment is not wanted any more, or the amount is
-    too small, the payment is voided. Somebody may have voided or captured the charge at the provider already. That
-    counts as well."""
+    too small, the payment is voided. The provider may have captured the amount at once. Or somebody has voided,
+    captured or refunded the charge at the provider already. That counts as well."""
     if charge.is_voided:
         declined(draft, attempt, DeclineCode.VOIDED, "somebody voided it at the provider", charge.id)
+        return
+    if charge.refunded or charge.charged_back:
+        _reconcile_soon(draft, attempt)
+    if 0 < charge.captured == charge.authorised:
+        captured(draft, attempt, charge)
         return
     payment = draft.find(Payment, attempt)
     payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, action_url="")
@@ -355,7 +363,9 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART
     taken = draft.order.captured + charge.captured - payment.captured
     draft.set(authorised=charge.authorised, captured=taken)
-    payment = draft.move(payment, event, authorised=charge.authorised, captured=charge.captured, action_url="")
+    payment = draft.move(
+        payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, action_url=""
+    )
     if draft.order.state is OrderState.PENDING_PAYMENT and charge.captured >= draft.order.owed:
         confirm(draft)
     if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):

@@ -9,7 +9,7 @@ Rules for callers
    failure.
 4. `ProviderRefused` means that the request had no effect.
 5. A webhook's event only tells you to look. Events may come twice, late, out of order, or never. The event names a key:
-   call `find` with it, as you would without the webhook.
+   call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
 
 `find` returns None if the provider has not acted on the key. The request may still be on its way, so it may take effect
 later. To be certain, send the same request again and use its answer. If the payment is no longer wanted, void it then.
@@ -40,6 +40,12 @@ class Operation(StrEnum):
     CAPTURE = "capture"
     VOID = "void"
     REFUND = "refund"
+
+
+class Ability(StrEnum):
+    """Something that not every provider can do."""
+
+    CAPTURE_AT_ONCE = "capture_at_once"  # authorise and capture in one request: `Authorise.capture`
 
 
 def request_key(order_id: int, attempt: int, operation: Operation, number: int = 1) -> str:
@@ -89,11 +95,13 @@ class _Amount(_Request, frozen=True, kw_only=True):
 class Authorise(_Amount, frozen=True, kw_only=True):
     """Hold an amount on the customer's card or account. `token` stands for the card: the customer's browser gets it
     from the provider, so the shop never sees a card number. `reference` is shown to people. After a `RequiresAction`
-    the provider sends the customer to `return_url`."""
+    the provider sends the customer to `return_url`. With `capture` the provider also takes the whole amount, as soon as
+    it is authorised. Only a provider with `Ability.CAPTURE_AT_ONCE` gets such a request."""
 
     token: str
     reference: str
     return_url: str = ""
+    capture: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -222,6 +230,14 @@ class ProviderRefused(Exception):
 # --- webhooks ---------------------------------------------------------------------------------------------------------
 
 
+class News(StrEnum):
+    """What an event can tell the shop. If an adapter is not sure, it says `CHANGE`."""
+
+    ANSWER = "answer"  # only what the provider's answer to the request says as well
+    RESULT = "result"  # the result of a request that was answered with `RequiresAction` or `Pending`
+    CHANGE = "change"  # anything else
+
+
 class WebhookEvent(Struct, frozen=True):
     """The provider says that something has changed for the request with `key`.
 
@@ -236,6 +252,7 @@ class WebhookEvent(Struct, frozen=True):
     key: str
     charge_id: str
     created_ms: int
+    news: News = News.CHANGE
 
     def __post_init__(self) -> None:
         texts = (self.id, self.kind)
@@ -269,6 +286,10 @@ class Provider(Protocol):
     @property
     def name(self) -> str:
         """The provider's name. It is part of keys in the store (`inbox/{name}/{event}`), and of the webhooks' path."""
+
+    @property
+    def abilities(self) -> frozenset[Ability]:
+        """What the provider can do beyond the four operations."""
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result: ...
 

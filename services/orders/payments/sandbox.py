@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from services.orders.payments.provider import (
     LIST_MAX,
+    Ability,
     Authorise,
     Capture,
     Charge,
@@ -30,6 +31,7 @@ from services.orders.payments.provider import (
     DeclineCode,
     Declined,
     InvalidWebhook,
+    News,
     Pending,
     ProviderRefused,
     ProviderUnknown,
@@ -55,6 +57,8 @@ _STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
 # 429: too many requests. 401 and 403: the provider does not accept the shop's API key. The operator can correct that,
 # and then the same request succeeds.
 _STATUS_RETRYABLE: Final = (401, 403, 429)
+# The events with which a charge or a refund stops waiting.
+_RESULTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
 
 
 class _Charge(Struct, frozen=True):
@@ -112,6 +116,7 @@ class _Event(Struct, frozen=True):
     charge: str
     created_ms: int
     charge_key: str = ""
+    in_answer: bool = False
 
 
 _event_decoder = msgspec.json.Decoder(_Event)
@@ -122,6 +127,7 @@ class SandboxProvider:
     """A `Provider` and its `Books`. The caller closes the session."""
 
     name: Final = "sandbox"
+    abilities = frozenset({Ability.CAPTURE_AT_ONCE})
 
     def __init__(
         self,
@@ -151,6 +157,7 @@ class SandboxProvider:
             "token": request.token,
             "reference": request.reference,
             "return_url": request.return_url,
+            "capture": request.capture,
         }
         return await self._operate("/v1/charges", request.key, body, traceparent)
 
@@ -191,7 +198,10 @@ class SandboxProvider:
         key = event.key if is_request_key(event.key) else event.charge_key
         if not is_request_key(key):
             return None
-        return WebhookEvent(event.id, event.type, key, event.charge, event.created_ms)
+        news = News.CHANGE
+        if key == event.key and (event.in_answer or event.type in _RESULTS):
+            news = News.ANSWER if event.in_answer else News.RESULT
+        return WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news)
 
     # --- lists for the auditor ----------------------------------------------------------------------------------------
 

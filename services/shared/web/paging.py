@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Final, Generic, TypeVar
 
 from msgspec import Meta, Struct
@@ -61,12 +61,13 @@ async def page_of(
     query: PageQuery,
     *,
     reverse: bool = False,
-    lowest: kvstore.Record | None = None,
+    lowest: Sequence[kvstore.Record] = (),
 ) -> Page[kvstore.Record]:
     """Return a page of the records under `prefix`, in the order of their keys or in the reverse order. Raises `Problem`
     `invalid_parameter`.
 
-    If the store lacks the record `lowest`, a list in the reverse order still ends with it."""
+    If the store lacks the records `lowest` (in the order of their keys), a list in the reverse order still ends with
+    them."""
     start, end = prefix, kvstore.prefix_end(prefix)
     if not reverse:
         start += after_cursor(query.starting_after)
@@ -74,8 +75,8 @@ async def page_of(
         end = prefix + after_cursor(query.starting_after)[:-1]
     found = await store.range(start, end, limit=query.limit + 1, reverse=reverse)
     records = list(found.records)
-    if lowest is not None and not found.more and lowest.key < (records[-1].key if records else end):
-        records.append(lowest)
+    if not found.more:
+        records += [one for one in reversed(lowest) if one.key < (records[-1].key if records else end)]
     has_more = found.more or len(records) > query.limit  # the store returns fewer if records are large
     del records[query.limit :]
     cursor = cursor_of(records[-1].key[len(prefix) :]) if has_more else None

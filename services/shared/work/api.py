@@ -17,7 +17,7 @@ from services.shared.store.records import body_of, encode
 from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, get, post
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
-from services.shared.work.jobs import ParkedJob, given_back, jobs_of, parked_key, parked_of, read_parked
+from services.shared.work.jobs import Job, ParkedJob, given_back, jobs_of, parked_key, parked_of, read_parked
 from services.shared.work.waiting import due, run_now, waiting
 
 JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
@@ -112,7 +112,7 @@ class WorkEndpoints:
         queue = jobs_of(self._service)
         found = await waiting(self._store, self._service, queue + after_cursor(query.starting_after), query.limit)
         cursor = cursor_of(found.last.removeprefix(queue)) if found.last else None
-        page = Page([body_of(WaitingJobBody, job) for job in found.jobs], cursor is not None, cursor)
+        page = Page([_waiting_body(job) for job in found.jobs], cursor is not None, cursor)
         return json_response(encode(page))
 
     @post("/v1/waiting-jobs/{kind}/{subject}/run", {200: WaitingJobBody}, access=Access.STAFF, idempotent=True)
@@ -127,14 +127,24 @@ class WorkEndpoints:
             call.command,
             kind,
             subject,
-            lambda job: Answer(200, encode(body_of(WaitingJobBody, job))),
+            lambda job: Answer(200, encode(_waiting_body(job))),
         )
+
+
+def _shown(job: Job) -> dict[str, Any]:
+    """Return the arguments that staff may see. One whose name begins with `_` is only for the job's handler."""
+    return {name: value for name, value in job.arguments.items() if not name.startswith("_")}
+
+
+def _waiting_body(job: Job) -> WaitingJobBody:
+    return body_of(WaitingJobBody, job, arguments=_shown(job))
 
 
 def _body(parked: ParkedJob) -> ParkedJobBody:
     return body_of(
         ParkedJobBody,
         parked.job,
+        arguments=_shown(parked.job),
         code=parked.code,
         detail=parked.detail,
         attempts=parked.job.attempt + 1,

@@ -238,6 +238,8 @@ def _expected(payment: Payment, charge: Charge) -> tuple[range, range]:
     """Return the amounts that may be authorised and captured on the books, by the state of the payment."""
     held, taken = payment.authorised, payment.captured
     match str(payment.state):
+        case "authorising" | "unknown" | "requires_action" | "voiding" if _may_be_taken(payment, charge):
+            return range(payment.amount + 1), range(charge.authorised, charge.authorised + 1)
         case "authorising" | "unknown" | "requires_action":
             return range(payment.amount + 1), NONE
         case "voiding" | "voided":  # the customer may have approved it just before it was voided
@@ -248,6 +250,11 @@ def _expected(payment: Payment, charge: Charge) -> tuple[range, range]:
             return range(held, held + 1), range(taken, taken + payment.capture_amount + 1)
         case _:
             return range(held, held + 1), range(taken, taken + 1)
+
+
+def _may_be_taken(payment: Payment, charge: Charge) -> bool:
+    """Return whether the provider has captured a payment at once, and the shop does not know the result yet."""
+    return payment.capture == "automatic" and not payment.authorised and charge.captured > 0
 
 
 def _may_be_voided(payment: Payment, charge: Charge) -> bool:

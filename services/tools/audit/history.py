@@ -24,11 +24,11 @@ ORDER_PATHS: Final[Paths] = {
 FREE_ORDER_PATHS: Final[Paths] = {**ORDER_PATHS, "": ("confirmed",)}
 PART_PATHS: Final[Mapping[str, Paths]] = {
     "payment": {
-        "": ("created",),
+        "": ("authorising", "created"),  # the last one if it waits for another payment
         "created": ("authorising", "failed"),
-        "authorising": ("unknown", "requires_action", "authorised", "failed", "voiding"),
-        "unknown": ("requires_action", "authorised", "failed", "voiding"),
-        "requires_action": ("authorised", "failed", "voiding"),
+        "authorising": ("unknown", "requires_action", "authorised", "captured", "failed", "voiding"),
+        "unknown": ("requires_action", "authorised", "captured", "failed", "voiding"),
+        "requires_action": ("authorised", "captured", "failed", "voiding"),
         "authorised": ("capturing", "voiding", "voided"),  # the last one if the authorisation has expired
         "partially_captured": ("capturing",),
         "capturing": (
@@ -37,7 +37,7 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
             "authorised",
             "voided",
         ),  # the last two if it is refused
-        "voiding": ("voided", "captured", "partially_captured"),  # the last two if somebody captured it at the provider
+        "voiding": ("voided", "captured", "partially_captured"),  # the last two if it was captured before the void
     },
     "refund": {
         "": ("pending", "succeeded"),  # the last one if somebody made it at the provider

@@ -48,6 +48,14 @@ def payment_amounts(case: Case) -> Iterator[Difference]:
             yield Difference(key, expected, f"{payment.amount} {payment.currency}")
 
 
+@ORDER_CHECKS("payment_owner")
+def payment_owner(case: Case) -> Iterator[Difference]:
+    """Each payment names the owner of its order. That decides who may read it."""
+    for payment in case.payments:
+        if payment.user_id != case.order.user_id:
+            yield Difference(case.part("payment", payment.attempt), case.order.user_id, payment.user_id)
+
+
 @ORDER_CHECKS("payment_state")
 def payment_state(case: Case) -> Iterator[Difference]:
     """The amounts of a payment fit its state. For example, an authorised payment has captured nothing, and a captured

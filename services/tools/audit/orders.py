@@ -19,7 +19,7 @@ from services.orders.order.records import (
     decode_refund,
     decode_return,
     decode_shipment,
-    first_event,
+    first_events,
 )
 from services.tools.audit import (  # imported because they declare the checks of orders
     answers,  # noqa: F401
@@ -113,8 +113,7 @@ class OrderPass:
         carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
             why, cart = attention[at], carts[at]
-            if order.events:
-                parts["event"].insert(0, first_event(order))
+            parts["event"][:0] = first_events(order)
             case = Case(
                 key=key,
                 order=order,

@@ -178,6 +178,11 @@ async def paid_twice(it: Damaged) -> str:
     return await it.set(it.order("returned"), authorised=10000, captured=10000)
 
 
+@damage("payment_owner")
+async def a_payment_that_another_user_may_read(it: Damaged) -> str:
+    return await it.set(it.part("payment", "just paid"), user_id=9)
+
+
 @damage("live_payment")
 async def a_live_payment_that_the_order_does_not_name(it: Damaged) -> str:
     return await it.set(it.order("just paid"), live_payment=0)

@@ -13,11 +13,11 @@ import kvstore
 from services.contracts.orders import CaptureMode
 from services.contracts.states import OrderState
 from services.orders.job_handlers import OrderJobs
-from services.orders.order.draft import Draft, FullOrder, creation, full_order, order_ranges, parts_of
+from services.orders.order.draft import Draft, FullOrder, creation, parts_of
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import DECODERS, EVENTS, Order, OrderLine, decode_event, order_key
 from services.orders.payments import payment_rules
-from services.orders.payments.provider import Charge, Succeeded
+from services.orders.payments.provider import Ability, Charge, Succeeded
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Prepare
 from services.shared.store.owners import Service
@@ -60,6 +60,7 @@ class OrderStory(Transcript):
     """It also plays the provider, and the `IdempotentRequest` of a member of staff."""
 
     staff = _STAFF
+    abilities: frozenset[Ability] = frozenset()
 
     def __init__(self) -> None:
         super().__init__()
@@ -153,9 +154,7 @@ class OrderStory(Transcript):
     authorise = capture = void = refund = find
 
     def _order(self) -> FullOrder:
-        found = full_order([self.store.range(one).records for one in order_ranges(ORDER_ID)])
-        assert found is not None
-        return found
+        return self.store.full_order(ORDER_ID)
 
     def _tell(self, before: FullOrder, old: dict[bytes, kvstore.Record], actor: int) -> None:
         after, new = self._order(), self.store.records

@@ -98,6 +98,11 @@ class PaidShop:
     def open_provider(self, session: aiohttp.ClientSession) -> Provider:
         return SandboxProvider(session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=0.5)
 
+    def capture_separately(self) -> None:
+        """From now on, the provider does not declare that it can capture at once."""
+        assert isinstance(self.provider, SandboxProvider)
+        self.provider.abilities = frozenset()
+
     def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
         store = as_program(self._store, "worker")
         work = OrderJobs(store, self.provider)

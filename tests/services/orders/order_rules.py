@@ -32,7 +32,7 @@ from services.orders.actions import overview_of
 from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
-from services.orders.order.draft import Draft, FullOrder, full_order, order_ranges
+from services.orders.order.draft import Draft, FullOrder
 from services.orders.order.records import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.shared.problems import Problem
@@ -66,6 +66,7 @@ class OrderRules(RuleBasedStateMachine):
         super().__init__()
         self.shelf, self.bank = Shelf(), Bank()
         self.now_ms = 1
+        self.captures_at_once = False
         limits = {"PAYMENTS_MAX": 3, "REFUNDS_MAX": 3, "CAPTURES_MAX": 3}
         self.patches = [patch.object(payment_rules, name, value) for name, value in limits.items()]
         self.patches += [
@@ -95,12 +96,14 @@ class OrderRules(RuleBasedStateMachine):
         outcome=outcomes,
         lost=st.booleans(),
         less=st.sampled_from([0, 0, 1]),
+        at_once=st.booleans(),
     )
     def begin(
         self, quantities: list[int], prices: list[int], capture: CaptureMode, begun: int,
-        outcome: str = "authorised", lost: bool = False, less: int = 0,
+        outcome: str = "authorised", lost: bool = False, less: int = 0, at_once: bool = False,
     ) -> None:  # fmt: skip
         """Some orders begin far along, because random commands would seldom get them there."""
+        self.captures_at_once = at_once
         self.place(quantities, prices)
         if begun >= 1:
             self.pay(capture)
@@ -144,9 +147,7 @@ class OrderRules(RuleBasedStateMachine):
     # --- the present state --------------------------------------------------------------------------------------------
 
     def full_order(self) -> FullOrder:
-        found = full_order([self.shelf.range(one).records for one in order_ranges(ORDER_ID)])
-        assert found is not None
-        return found
+        return self.shelf.full_order(ORDER_ID)
 
     @property
     def order(self) -> Order:
@@ -444,11 +445,9 @@ class OrderRules(RuleBasedStateMachine):
         attempt = int(job.subject.partition("-")[2])
         payment = self.full_order().payments[attempt]
         match payment.state:
-            case "created" if self.order.live_payment == attempt:
-                self.apply(lambda draft: payment_rules.sent(draft, attempt))
-                self.do_payment(job, outcome, less, lost=lost)
             case "authorising" | "unknown":
-                account = self.bank.authorise(payment.request_key, payment.amount, outcome, less)
+                at_once = self.captures_at_once and payment.capture is CaptureMode.AUTOMATIC
+                account = self.bank.authorise(payment.request_key, payment.amount, outcome, less, at_once=at_once)
                 if lost:
                     self.apply(lambda draft: payment_rules.lost(draft, attempt))
                 else:
@@ -546,7 +545,7 @@ class OrderRules(RuleBasedStateMachine):
         payment, refund = found.payments.get(attempt), found.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         answer, expected = [
-            (lambda draft: payment_rules.sent(draft, attempt), {"created"}),
+            (lambda draft: payment_rules.hold_lost(draft, attempt), {"authorised", "capturing"}),
             (lambda draft: payment_rules.action_required(draft, attempt, "ch-x", "u"), {"authorising", "unknown"}),
             (
                 lambda draft: payment_rules.authorised(draft, attempt, charge),
@@ -556,7 +555,10 @@ class OrderRules(RuleBasedStateMachine):
                 lambda draft: payment_rules.declined(draft, attempt, "c", ""),
                 {"authorising", "unknown", "requires_action"},
             ),
-            (lambda draft: payment_rules.captured(draft, attempt, charge), {"capturing", "voiding"}),
+            (
+                lambda draft: payment_rules.captured(draft, attempt, charge),
+                {"authorising", "unknown", "requires_action", "capturing", "voiding"},
+            ),
             (lambda draft: payment_rules.voided(draft, attempt), {"voiding"}),
             (lambda draft: payment_rules.refund_succeeded(draft, number, "re"), {"pending"}),
         ][what]
@@ -586,6 +588,9 @@ class OrderRules(RuleBasedStateMachine):
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
                 assert payment.state in ("created", "authorising", "unknown", "failed")
+                if payment.state == "failed":  # a worker that has lost the job could still send it otherwise
+                    events = [event.type for event in self.case().events if event.data == {"attempt": payment.attempt}]
+                    assert "payment.authorising" not in events, "it has had a job, and the bank was not asked"
                 assert payment.authorised == 0
                 continue
             if account.by_hand:

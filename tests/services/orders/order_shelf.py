@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 import kvstore
+from services.orders.order.draft import FullOrder, full_order, other_parts, usual_keys
+from services.orders.order.records import Part, Payment, decode_order
 from services.orders.payments.provider import Charge
 
 
@@ -64,6 +66,14 @@ class Shelf:
     def prefixed(self, prefix: bytes) -> tuple[kvstore.Record, ...]:
         return self.range(kvstore.Range(prefix, kvstore.prefix_end(prefix))).records
 
+    def full_order(self, order_id: int) -> FullOrder:
+        """Read an order as `OrderStore.read` does."""
+        (record,), address, payment = (self.range(one).records for one in usual_keys(order_id))
+        order = decode_order(record.value)
+        parts: dict[type[Part], tuple[kvstore.Record, ...]] = {Payment: payment}
+        parts |= {kind: self.prefixed(prefix) for kind, prefix in other_parts(order).items()}
+        return full_order(order, record.mod_revision, parts, has_address=bool(address))
+
 
 @dataclass
 class Account:
@@ -76,6 +86,7 @@ class Account:
     refunds: dict[str, tuple[int, str]] = field(default_factory=dict)  # key -> (amount, state)
     done: dict[str, int] = field(default_factory=dict)  # key of a capture -> the total captured by then
     by_hand: bool = False  # somebody took the money at the bank, and we may not know it yet
+    at_once: bool = False  # the bank captures as soon as it has authorised
     refunded_by_hand: int = 0
     charged_back: int = 0
 
@@ -100,19 +111,26 @@ class Bank:
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
 
-    def authorise(self, key: str, amount: int, outcome: str, less: int = 0) -> Account:
+    def authorise(self, key: str, amount: int, outcome: str, less: int = 0, *, at_once: bool = False) -> Account:
         """Authorise once. If asked again, return the state of the charge."""
         if key not in self.accounts:
-            account = Account(f"ch-{len(self.accounts) + 1}", outcome)
+            account = Account(f"ch-{len(self.accounts) + 1}", outcome, at_once=at_once)
             self.accounts[key] = account
             if outcome == "authorised":
                 account.authorised = max(1, amount - less)
+                self._take_at_once(account)
         return self.accounts[key]
 
     def decide(self, account: Account, amount: int, *, yes: bool) -> None:
         """The customer or their bank decides."""
         account.state = "authorised" if yes else "declined"
         account.authorised = amount if yes else 0
+        self._take_at_once(account)
+
+    def _take_at_once(self, account: Account) -> None:
+        """For the shop this is the same as a capture by hand: the money is taken before the shop knows it."""
+        if account.at_once:
+            self.take_by_hand(account)
 
     def take_by_hand(self, account: Account) -> None:
         """Somebody else takes the money, at the bank's own desk."""

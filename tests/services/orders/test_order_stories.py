@@ -17,6 +17,7 @@ from services.orders.order.draft import Draft
 from services.orders.payments import payment_rules
 from services.orders.payments.payment_rules import capture, pay, refund, settle_outside
 from services.orders.payments.provider import (
+    Ability,
     Charge,
     DeclineCode,
     Declined,
@@ -80,7 +81,7 @@ async def test_authorisations(story: OrderStory) -> None:
     await work(ACTION)
     await work(DECLINED)
     await do(pay, "amex", AUTOMATIC)
-    await work(REFUSED, job="payment 7-2")
+    await work(REFUSED, None, job="payment 7-2")
     await do(pay, "amex", AUTOMATIC)
     await work(charged(is_voided=True), job="payment 7-3")
     await do(pay, "amex", AUTOMATIC)
@@ -96,6 +97,19 @@ async def test_authorisations(story: OrderStory) -> None:
         await story.begin("Somebody was faster with the capture, so only the rest is captured")
         await do(pay, "visa", AUTOMATIC)
         await work(charged(taken))
+
+    story.abilities = frozenset({Ability.CAPTURE_AT_ONCE})
+    await story.begin("One request takes the money. It is refused as a copy, but the first one has had its effect")
+    await do(pay, "visa", AUTOMATIC, "https://shop.example/{order_id}")
+    await work(REFUSED, charged(TOTAL))
+    await story.begin("Staff capture later, whatever the provider can do", "paying")
+    await work(charged())
+    await story.begin("The money is taken while the customer cancels, so it goes back")
+    await do(pay, "visa", AUTOMATIC)
+    await work(the_customer_cancels, charged(TOTAL))
+    await story.begin("Somebody has refunded a part before the shop knew the result")
+    await do(pay, "visa", AUTOMATIC)
+    await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, 5)), once=True)
     story.check("authorisations")
 
 
@@ -133,7 +147,16 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
     await do(pay, "amex", AUTOMATIC)
     await work(job="expire 7")
 
-    await story.begin("A payment that was not sent in time is never sent", "paying")
+    await story.begin("A payment may have been sent, so the order expires only after its result", "paying")
+    story.now_ms = PAY_BY_MS
+    await work(job="expire 7")
+    await work(DECLINED)
+    await work(job="expire 7")
+
+    await story.begin("A card that waits for another one is not sent after the time to pay", "paying")
+    await do(pay, "amex", AUTOMATIC)
+    story.now_ms = PAY_BY_MS
+    await work(None, DECLINED)
     story.now_ms = PAY_BY_MS
     story.store.rivals = order_store.ATTEMPTS_MAX
     await work(job="expire 7")

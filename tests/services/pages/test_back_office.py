@@ -104,7 +104,7 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
 
     await paid.stop_workers()
     await paid.paid(stuck)
-    assert "background worker" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
+    assert "working on the payment" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
     monkeypatch.setattr(overview, "_LATE", timedelta(0))
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
 

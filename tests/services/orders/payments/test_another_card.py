@@ -101,10 +101,7 @@ async def test_if_the_first_card_was_charged_the_second_one_is_not(paid: PaidSho
     await paid.stop_workers()
     await _approve(paid, payment)
     (charge,) = await paid.charges()
-    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "by-hand"}
-    url = paid.psp.make_url(f"/v1/charges/{charge.id}/captures")
-    async with paid.session.post(url, json={"amount": 2500, "currency": "EUR"}, headers=headers) as taken:
-        assert taken.status == 201, await taken.text()
+    assert charge.captured == 2500
     await paid.paid(order)
     paid._working = [paid.start_worker()]
     await _is_paid_once(paid, order)

@@ -28,7 +28,7 @@ async def test_an_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) 
     order = await paid.placed({"cup": 2, "pot": 1})
     assert await paid.stock_of("cup") == (8, 2, 0)
     payment = await paid.paid(order)
-    assert (payment["state"], payment["amount"], payment["attempt"]) == ("created", 6500, 1)
+    assert (payment["state"], payment["amount"], payment["attempt"]) == ("authorising", 6500, 1)
     order = await paid.becomes(order, state="confirmed", payment_status="paid")
     assert (order["authorised"], order["captured"], order["expires_at"]) == (6500, 6500, None)
     assert await paid.stock_of("cup") == (8, 0, 2)
@@ -53,9 +53,8 @@ async def test_an_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) 
     assert (order["state"], order["fulfilment_status"]) == ("completed", "delivered")
     assert await paid.stock_of("cup") == (8, 0, 0)
     assert await paid.types_of(order) == [
-        "order.pending_payment", "payment.created", "payment.authorising", "payment.authorised", "order.confirmed",
-        "payment.capturing", "payment.captured", "shipment.shipped", "shipment.shipped", "shipment.delivered",
-        "shipment.delivered", "order.completed",
+        "order.pending_payment", "payment.authorising", "payment.captured", "order.confirmed", "shipment.shipped",
+        "shipment.shipped", "shipment.delivered", "shipment.delivered", "order.completed",
     ]  # fmt: skip
 
 
@@ -455,6 +454,8 @@ async def test_a_payment_in_progress_at_the_deadline_still_counts(store: kvstore
     ],
 )
 async def test_whatever_the_provider_does_the_customer_pays_once(paid: PaidShop, token: str) -> None:
+    if token.startswith("tok_capture_"):
+        paid.capture_separately()
     order = await paid.placed()
     await paid.paid(order, token)
     await paid.becomes(order, state="confirmed", payment_status="paid")
@@ -552,6 +553,7 @@ async def test_changes_made_at_the_provider_before_our_request_count(
 ) -> None:
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
+        paid.capture_separately()
         order = await paid.placed()
         await paid.paid(order, "tok_requires_action")
         payment = await paid.payment_becomes(order, "requires_action")

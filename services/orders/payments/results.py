@@ -1,0 +1,136 @@
+"""Lets requests wait for the result of a payment, so that clients need not poll.
+
+One watch of all payments serves all waiting requests of a process. So a request that waits costs the store one read.
+The watch begins with the first such request. If it fails, the requests are answered with what they have read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+from aiohttp import web
+
+import kvstore
+from services.orders.order.records import PAYMENTS, Payment, decode_payment, part_key
+from services.shared.web.connections import connections_max
+from services.shared.web.in_flight import STATE
+
+WAIT_MAX_S: Final = 25  # many clients and proxies give up after 30 s
+WAITING_MAX: Final = 4_000  # per process; each needs a connection and some 20 KB
+WAITING_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
+
+log = structlog.get_logger("services.orders")
+
+
+class _Waiter:
+    """One waiting request. `newest` is the last record that the watch has brought for it."""
+
+    __slots__ = ("is_over", "newest", "woken")
+
+    def __init__(self) -> None:
+        self.newest: kvstore.Record | None = None
+        self.woken = asyncio.Event()
+        self.is_over = False
+
+    def give_up(self) -> None:
+        self.is_over = True
+        self.woken.set()
+
+
+class PaymentResults:
+    """Reads payments, and waits for their changes. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._waiters: dict[bytes, list[_Waiter]] = {}  # by the key of the payment
+        self._of_users: Counter[int] = Counter()
+        self._count = 0
+        # If the process may have few connections, most of them stay free for other requests.
+        self._count_max = min(WAITING_MAX, connections_max() // 4)
+        self._watching: asyncio.Task[None] | None = None
+        self._has_begun = asyncio.Event()  # the watch stands, or has failed
+
+    async def read(
+        self,
+        request: web.Request,
+        user_id: int,
+        order_id: int,
+        attempt: int,
+        wait_s: float,
+        is_enough: Callable[[Payment, int], bool],
+    ) -> tuple[Payment, int] | None:
+        """Return a payment and its revision as soon as `is_enough` accepts them, or None if there is no such payment.
+        Return them as they are after `wait_s` seconds, or at once if too many requests wait. `user_id` is the caller.
+        Raises `kvstore.KvError`."""
+        key, state = part_key("payment", order_id, attempt), request.app[STATE]
+        is_full = self._count >= self._count_max or self._of_users[user_id] >= WAITING_EACH_MAX
+        if not wait_s or is_full or state.stopping:
+            record = await self._store.get(key)
+            return (decode_payment(record.value), record.mod_revision) if record is not None else None
+        waiter = self._enter(key, user_id)
+        timer = asyncio.get_running_loop().call_later(wait_s, waiter.give_up)
+        state.in_flight -= 1  # it only waits, so it must not keep other requests out
+        try:
+            await self._has_begun.wait()  # so no change after the read is missed
+            record = await self._store.get(key)
+            while record is not None:
+                if waiter.newest is not None and waiter.newest.mod_revision > record.mod_revision:
+                    record = waiter.newest
+                payment = decode_payment(record.value)
+                if waiter.is_over or is_enough(payment, record.mod_revision):
+                    return payment, record.mod_revision
+                waiter.woken.clear()
+                await waiter.woken.wait()
+            return None
+        finally:
+            state.in_flight += 1
+            timer.cancel()
+            self._leave(key, user_id, waiter)
+
+    async def close(self, _: web.Application) -> None:
+        """Answer the waiting requests, and end the watch. For aiohttp's `on_shutdown`."""
+        if self._watching is not None:
+            self._watching.cancel()
+            await asyncio.wait((self._watching,))
+
+    def _enter(self, key: bytes, user_id: int) -> _Waiter:
+        if self._watching is None:
+            self._has_begun = asyncio.Event()
+            self._watching = asyncio.create_task(self._watch())
+            self._watching.add_done_callback(self._ended)
+        waiter = _Waiter()
+        self._waiters.setdefault(key, []).append(waiter)
+        self._of_users[user_id] += 1
+        self._count += 1
+        return waiter
+
+    def _leave(self, key: bytes, user_id: int, waiter: _Waiter) -> None:
+        self._count -= 1
+        self._waiters[key].remove(waiter)
+        if not self._waiters[key]:
+            del self._waiters[key]
+        self._of_users[user_id] -= 1
+        if not self._of_users[user_id]:
+            del self._of_users[user_id]
+
+    async def _watch(self) -> None:
+        try:
+            async with self._store.watch(prefix=PAYMENTS, deletes=False) as changes:
+                self._has_begun.set()
+                async for change in changes:
+                    for waiter in self._waiters.get(change.key, ()):
+                        waiter.newest = change.record
+                        waiter.woken.set()
+        except kvstore.KvError as error:
+            log.warning("the watch of payments has ended", code=error.code)
+
+    def _ended(self, _: asyncio.Task[None]) -> None:
+        self._watching = None
+        self._has_begun.set()
+        for waiters in self._waiters.values():
+            for waiter in waiters:
+                waiter.give_up()
