@@ -118,9 +118,10 @@ def usual_keys(order_id: int) -> list[kvstore.Range]:
 
 def other_parts(order: Order) -> dict[type[Part], bytes]:
     """Return the prefixes of the kinds of parts of which the order has more than `usual_keys` reads."""
-    counts = (order.payments > 1, order.refunds, order.shipments, order.returns)
-    kinds = zip((Payment, Refund, Shipment, Return), counts, strict=True)
-    return {kind: part_prefix(kind.machine.noun, order.id) for kind, count in kinds if count}
+    counts: dict[type[Part], int] = {
+        Payment: order.payments - 1, Refund: order.refunds, Shipment: order.shipments, Return: order.returns,
+    }  # fmt: skip
+    return {kind: part_prefix(kind.machine.noun, order.id) for kind, count in counts.items() if count > 0}
 
 
 def full_order(

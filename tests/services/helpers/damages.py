@@ -630,7 +630,7 @@ async def charged_for_no_order(it: Damaged) -> str:
 
 @damage("charge_unknown")
 async def charged_before_it_was_sent(it: Damaged) -> str:
-    key = f"{it.orders['just paid']}:1:authorise"
+    key = f"{it.orders['at the bank']}:2:authorise"
     it.charges.append(ChargeEntry(key, Charge("ch_8", "EUR", 3750, 0, 0)))
     return key
 

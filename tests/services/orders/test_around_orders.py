@@ -93,12 +93,12 @@ async def test_the_events_of_an_order_are_streamed_and_resumed(paid: PaidShop) -
         raise AssertionError(f"the stream ended after {seen}")
 
     async with asyncio.timeout(PATIENCE_S):
-        following = asyncio.create_task(read("payment.captured"))
+        following = asyncio.create_task(read("order.confirmed"))
         await paid.paid(order)
         live = await following
         assert [name for _, name in live] == (await paid.types_of(order))
         assert [number for number, _ in live] == list(range(1, len(live) + 1))
-        assert await read("payment.captured", last=live[3][0]) == live[4:]
+        assert await read("order.confirmed", last=live[1][0]) == live[2:]
     bad = await paid.shop.orders.get(url, headers={**paid.buyer.headers, "Last-Event-ID": "x"})
     await problem(bad, 400, "malformed_request")
 
@@ -182,7 +182,7 @@ async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid:
     actors = [(event["type"], event["actor"]) for event in events]
     assert actors[:2] == [("shipment.shipped", paid.staff.id), ("order.address_changed", paid.staff.id)]
     assert ("order.address_changed", paid.buyer.id) in actors
-    assert ("payment.created", paid.buyer.id) in actors
+    assert ("payment.authorising", paid.buyer.id) in actors
     assert ("payment.captured", None) in actors
     seen = (await paid.get(f"{path}/events?limit=100"))["data"]
     assert [event["type"] for event in seen] == [event["type"] for event in events]

@@ -1,0 +1,146 @@
+"""The usual sale: one request orders and pays, one call takes the money, and the buyer waits for the result."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+
+import kvstore
+from services.orders.order.order_store import OrderStore
+from services.orders.order.public_events import EVENT_LOG
+from services.orders.payments import results
+from services.orders.payments.provider import Authorise
+from services.shared.events.signatures import sign
+from services.shared.store.ids import now_ms
+from services.shared.web.in_flight import STATE
+from services.tools.audit.run import audit
+from tests.patience import until
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.psp import WEBHOOK_SECRET
+from tests.services.helpers.shop import problem
+
+
+def sale(token: str = "tok_ok", **more: str) -> dict[str, Any]:
+    return {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": ADDRESS, "payment": {"token": token, **more}}
+
+
+async def result_of(paid: PaidShop, order: dict[str, Any], attempt: int = 1) -> Any:
+    return await paid.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={results.WAIT_MAX_S}")
+
+
+async def is_clean(paid: PaidShop) -> None:
+    report = await audit(paid.shop.store, paid.books)
+    assert report.is_clean, report.violations
+
+
+async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_answer(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    paid.provider = paid.books  # it waits long enough on a busy machine
+    paid.start_workers(1)
+    once = paid.buyer.once()
+    with (
+        patch.object(OrderStore, "read", side_effect=AssertionError("the job has the order")),
+        patch.object(paid.provider, "authorise", wraps=paid.provider.authorise) as authorise,
+        patch.object(paid.provider, "find", wraps=paid.provider.find) as find,
+    ):
+        first = await paid.shop.orders.post("/v1/orders", json=sale(), headers=once)
+        order = await first.json()
+        assert (await result_of(paid, order))["state"] == "captured"
+    assert (authorise.call_count, find.call_count) == (1, 0)
+    copy = await paid.shop.orders.post("/v1/orders", json=sale(), headers=once)
+    assert (copy.status, await copy.read()) == (201, await first.read())
+    history = ["order.pending_payment", "payment.authorising", "payment.captured", "order.confirmed"]
+    assert await paid.types_of(order) == history
+    log = await EVENT_LOG.read(paid.shop.store, "", 100)
+    assert [one.type for one in log.events if one.subject.startswith("orders/")] == ["order.placed", *history[1:]]
+    assert await paid.stock_of("cup") == (8, 0, 2)
+    await is_clean(paid)
+
+
+async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid: PaidShop) -> None:
+    await problem(await paid.say(paid.buyer, "/v1/orders", sale(capture="manual")), 403, "forbidden")
+    for token, state in (("tok_declined", "failed"), ("tok_requires_action", "requires_action")):
+        order = await paid.did(paid.buyer, "/v1/orders", sale(token))
+        assert (await result_of(paid, order))["state"] == state
+        keys = [one.key async for one in paid.shop.store.scan(prefix=b"orders/job/")]
+        assert sum(key.endswith(b"/expire/%d" % order["id"]) for key in keys) == 1
+    await is_clean(paid)
+
+
+async def test_a_request_that_arrives_after_the_cancellation_takes_nothing(paid: PaidShop) -> None:
+    """A stalled worker has the job, and its request reaches the provider when all is over."""
+    await paid.stop_workers()
+    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    cancelled = await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    assert cancelled["state"] == "cancelling"
+    paid.start_workers(1)
+    await paid.becomes(order, state="cancelled")
+    key, reference = f"{order['id']}:1:authorise", f"Order {order['number']}"
+    await paid.books.authorise(
+        Authorise(key=key, amount=2500, currency="EUR", token="tok_ok", reference=reference, capture=True)
+    )
+    assert [(one.captured, one.refunded) for one in await paid.charges()] == [(2500, 2500)]
+    await is_clean(paid)
+
+
+async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: PaidShop) -> None:
+    done = await paid.did(paid.buyer, "/v1/orders", sale("tok_webhook_lost"))
+    await paid.becomes(done, state="confirmed")
+    await paid.stop_workers()
+    unsent = await paid.did(paid.buyer, "/v1/orders", sale())
+
+    async def is_taken(name: str, order: dict[str, Any], kind: str, age_ms: int = 0, **more: bool) -> bool:
+        event = {"id": name, "type": kind, "key": f"{order['id']}:1:authorise", "charge": "ch", **more}
+        body = msgspec.json.encode({**event, "created_ms": now_ms() - age_ms})
+        mark = b"orders/inbox/sandbox/" + name.encode()
+        before = await paid.shop.store.get(mark)
+        headers = sign([WEBHOOK_SECRET], name, body, time.time())
+        assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
+        return await paid.shop.store.get(mark) != before
+
+    with patch.object(kvstore.Client, "txn", side_effect=AssertionError("the job will get the same answer")):
+        assert not await is_taken("before the answer", unsent, "charge.captured", in_answer=True)
+    assert not await is_taken("late, and stored", done, "charge.captured", 60_000, in_answer=True)
+    assert not await is_taken("a stored result", done, "charge.captured")
+    assert await is_taken("late, and not stored", unsent, "charge.captured", 60_000, in_answer=True)
+    assert await is_taken("a new result", unsent, "charge.captured")
+    assert await is_taken("a change", done, "charge.charged_back")
+    assert not await is_taken("a change", done, "charge.charged_back")
+
+
+async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={results.WAIT_MAX_S}"
+    assert app is not None
+    eve = await paid.shop.customer()
+    entered = patch.object(results.PaymentResults, "_enter", autospec=True, side_effect=results.PaymentResults._enter)
+    began_s = time.monotonic()
+    await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
+    with patch.object(results, "WAITING_EACH_MAX", 1), entered as enter:
+        waiting = asyncio.create_task(paid.get(path))
+        await until(lambda: enter.called)
+        assert app[STATE].in_flight == 0
+        assert (await paid.get(path))["state"] == "authorising"  # one too many
+    assert not waiting.done()
+    await enter.call_args.args[0].close(app)
+    assert (await waiting)["state"] == "authorising"
+    assert time.monotonic() - began_s < results.WAIT_MAX_S
+
+
+async def test_a_request_with_an_etag_waits_for_the_customer_at_the_bank(paid: PaidShop) -> None:
+    order = await paid.did(paid.buyer, "/v1/orders", sale("tok_requires_action"))
+    await result_of(paid, order)
+    await paid.stop_workers()
+    path = f"/v1/orders/{order['id']}/payments/1?wait={results.WAIT_MAX_S}"
+    seen = await paid.shop.orders.get(path, headers=paid.buyer.headers)
+    headers = {**paid.buyer.headers, "If-None-Match": seen.headers["ETag"]}
+    waiting = asyncio.ensure_future(paid.shop.orders.get(path, headers=headers))
+    async with paid.session.post((await seen.json())["action_url"], data={"decision": "approve"}) as approved:
+        assert approved.status == 200
+    paid.start_workers(1)
+    assert (await (await waiting).json())["state"] == "captured"
