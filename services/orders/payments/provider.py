@@ -231,7 +231,7 @@ class ProviderRefused(Exception):
 
 
 class News(StrEnum):
-    """What an event can tell the shop. If an adapter is not sure, it says `CHANGE`."""
+    """The kind of news in an event. If an adapter is not sure, it says `CHANGE`."""
 
     ANSWER = "answer"  # only what the provider's answer to the request says as well
     RESULT = "result"  # the result of a request that was answered with `RequiresAction` or `Pending`
@@ -289,7 +289,7 @@ class Provider(Protocol):
 
     @property
     def abilities(self) -> frozenset[Ability]:
-        """What the provider can do beyond the four operations."""
+        """The abilities of the provider beyond the four operations."""
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result: ...
 

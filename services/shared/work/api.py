@@ -132,7 +132,7 @@ class WorkEndpoints:
 
 
 def _shown(job: Job) -> dict[str, Any]:
-    """Return the arguments that staff may see. One whose name begins with `_` is only for the job's handler."""
+    """Return the arguments that staff may see. A name that begins with `_` is only for the handler."""
     return {name: value for name, value in job.arguments.items() if not name.startswith("_")}
 
 

@@ -9,10 +9,9 @@ from unittest.mock import patch
 
 import msgspec
 
-import kvstore
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
-from services.orders.payments import results
+from services.orders.payments import api, results
 from services.orders.payments.provider import Authorise
 from services.shared.events.signatures import sign
 from services.shared.store.ids import now_ms
@@ -94,6 +93,7 @@ async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: Pai
     unsent = await paid.did(paid.buyer, "/v1/orders", sale())
 
     async def is_taken(name: str, order: dict[str, Any], kind: str, age_ms: int = 0, **more: bool) -> bool:
+        name = name.replace(",", "").replace(" ", "-")
         event = {"id": name, "type": kind, "key": f"{order['id']}:1:authorise", "charge": "ch", **more}
         body = msgspec.json.encode({**event, "created_ms": now_ms() - age_ms})
         mark = b"orders/inbox/sandbox/" + name.encode()
@@ -102,7 +102,7 @@ async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: Pai
         assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
         return await paid.shop.store.get(mark) != before
 
-    with patch.object(kvstore.Client, "txn", side_effect=AssertionError("the job will get the same answer")):
+    with patch.object(api, "read_keys", side_effect=AssertionError("the job will get the same answer")):
         assert not await is_taken("before the answer", unsent, "charge.captured", in_answer=True)
     assert not await is_taken("late, and stored", done, "charge.captured", 60_000, in_answer=True)
     assert not await is_taken("a stored result", done, "charge.captured")
