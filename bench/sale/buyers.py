@@ -50,14 +50,17 @@ class Buyers:
     """`paid` counts the orders whose whole price was captured, and `reads` the requests that asked for that. While
     `may_order` is not set, no new sale begins."""
 
-    def __init__(self, shop: Connections, ring: KeyRing, orders: Iterator[Order], count: int) -> None:
-        """`count` is how many will call `buy`."""
+    def __init__(
+        self, shop: Connections, ring: KeyRing, orders: Iterator[Order], count: int, *, two_requests: bool = False
+    ) -> None:
+        """`count` is how many will call `buy`. With `two_requests`, the payment is not sent with the order."""
         self.paid = self.reads = 0
         self.may_order = asyncio.Event()
         self.may_order.set()
         self._shop = shop
         self._ring = ring
         self._orders = orders
+        self._two_requests = two_requests
         self._pause_s = count / _FIRST_GUESS_PER_S
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
         self._tokens: dict[int, tuple[bytes, float]] = {}
@@ -85,9 +88,12 @@ class Buyers:
         self._orders = iter(())
 
     async def _order_and_pay(self, order: Order, signed_in: bytes) -> int:
-        body = b'{"lines":%b,"ship_to":%b}' % (order.lines, _ADDRESS % (order.customer, order.customer + 1))
+        address = _ADDRESS % (order.customer, order.customer + 1)
+        payment = b"" if self._two_requests else b',"payment":%b' % _PAYMENT
+        body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, payment)
         placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))
-        await self._post(b"POST /v1/orders/%d/payments" % placed.id, signed_in, _PAYMENT)
+        if self._two_requests:
+            await self._post(b"POST /v1/orders/%d/payments" % placed.id, signed_in, _PAYMENT)
         return placed.id
 
     async def _post(self, line: bytes, signed_in: bytes, body: bytes) -> bytes:

@@ -43,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Buyers order, pay, and wait until the money is captured. bench/README.md has the details."
     add("--provider-ms", type=between(0, 2000), default=0, help="how long the provider takes for a call (default: 0)")
     add("--workers", type=between(1, 64), default=1, help="processes that do the jobs (default: 1)")
+    add("--two-requests", action="store_true", help="first order, then pay; otherwise one request does both")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and in turn with it each option by itself")
@@ -64,6 +65,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
     asked = {
         f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
         f"{options.workers} workers": {"workers": options.workers},
+        "two requests": {"two_requests": options.two_requests},
         f"after {options.aged:,} sales": {"aged": options.aged},
     }
     changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}

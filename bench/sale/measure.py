@@ -47,6 +47,7 @@ class Run(Struct, frozen=True, kw_only=True):
     buyers: int = BUYERS
     workers: int = 1
     provider_ms: int = 0
+    two_requests: bool = False
     warmup_s: float = 2.0
     window_s: float = 5.0
     sales: int = 0
@@ -113,7 +114,7 @@ class _Load:
         self._provider = Connections(provider_port, 1)
         self._provider_key = f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
-        self._buyers = Buyers(self._shop, setup.ring, orders, run.buyers)
+        self._buyers = Buyers(self._shop, setup.ring, orders, run.buyers, two_requests=run.two_requests)
         for order in demand.orders:  # signing in is not a part of a sale
             self._buyers.authorization(order.customer)
         self._buying: list[asyncio.Task[None]] = []
