@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from services.shared.store.ids import Timestamp
 
+ONE_SKU: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"  # a regular expression
 QUANTITY_MAX: Final = 1_000_000  # of one product, in a cart or an order
 PICTURE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo from a phone
 

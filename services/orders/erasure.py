@@ -37,7 +37,7 @@ from services.shared.work.jobs import JobRun
 FORGET_CUSTOMER: Final = "forget-customer"
 
 # Each order or cart needs at most three deletes, so this is well within the 1,024 operations of a transaction. The
-# largest orders have some 60 KB, so a batch takes at most 6 MB of memory.
+# largest orders have some 270 KB, so a batch takes at most 27 MB of memory.
 _BATCH: Final = 100
 _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 

@@ -13,6 +13,7 @@ import kvstore
 from services.pages.cluster.controls import Controls
 from services.pages.cluster.monitor import Monitor
 from services.pages.cluster.page import ClusterPage
+from services.pages.cookie import HEADER_BYTES_MAX
 from services.pages.routing import Router
 from services.pages.shop import account, cart, orders, products, second_factor, sign_in
 from services.pages.staff import audit, customers, overview
@@ -90,7 +91,7 @@ def create_app(
     users_store = kvstore.connect(site.users_endpoints) if site.users_endpoints else None
     monitors = {name: Monitor(one) for name, one in (("orders", store), ("users", users_store)) if one is not None}
     backends = Backends(site)
-    app = plain_app(None, access_log)
+    app = plain_app(None, access_log, HEADER_BYTES_MAX)
     pages = [page for part in _PARTS for page in part.PAGES]
     app.add_routes(Router(site, backends, limit).routes([*pages, ClusterPage(monitors, controls).page()]))
 

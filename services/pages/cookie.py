@@ -1,20 +1,25 @@
-"""The one cookie of a browser. It has all that the pages remember about a visitor.
+"""The cookies of a browser. They have all that the pages remember about a visitor.
 
-The cookie is encrypted and signed (Fernet), so the browser can neither read the tokens in it nor change it. The server
-keeps nothing. So any number of processes can serve one visitor, if they have the same secret.
+The main cookie is encrypted and signed (Fernet), so the browser can neither read the tokens in it nor change it. The
+server keeps nothing. So any number of processes can serve one visitor, if they have the same secret.
 
 The secret may have several lines. The first one encrypts, and all decrypt. So it can be replaced without signing out.
 
 The secret makes no session. A cookie is worth only as much as the tokens in it, and only the user service makes these.
 So a thief of the secret also needs somebody's cookie.
+
+The cart of a guest is too large for one cookie. So it is in up to five more: `cup:2|tray:1`. They are plain text,
+because a guest may put anything into the cart anyway. Each has whole lines, so it can be read without the others.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import re
 import secrets
-from functools import lru_cache
+from collections.abc import Container
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
@@ -22,12 +27,17 @@ from aiohttp import web
 from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
+from services.contracts.catalogue import ONE_SKU, QUANTITY_MAX
+from services.contracts.orders import LINES_MAX
 from services.shared.private_files import Renewed, newest
 from services.shared.web.tokens import Role
 
 KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
-# A browser keeps 4,096 bytes of a cookie. Twenty of the longest SKUs and the other fields need about 3,000.
-GUEST_LINES_MAX: Final = 20
+# A browser keeps 4,096 bytes of a cookie. A line has at most 73: the longest SKU, the largest quantity, and two marks.
+_LINES_EACH: Final = 50
+_CART_STARTS: Final = range(0, LINES_MAX, _LINES_EACH)
+_CART_LINE: Final = re.compile(rf"({ONE_SKU}):([1-9][0-9]{{0,6}})")
+HEADER_BYTES_MAX: Final = 4096 * (1 + len(_CART_STARTS))  # a browser sends all cookies in one header
 
 
 class SignedIn(Struct, frozen=True):
@@ -47,7 +57,7 @@ def _new_form_token() -> str:
 
 
 class Memory(Struct):
-    """The content of the cookie.
+    """The content of the cookies.
 
     - `form_token`: each form must send it back. Another site cannot know it.
     - `guest_cart`: pieces by SKU, until the visitor signs in. Then the order service keeps the cart.
@@ -65,23 +75,36 @@ class Memory(Struct):
 
 
 class Cookies:
-    """Reads and writes the cookie. Make one per process."""
+    """Reads and writes the cookies. Make one per process."""
 
     def __init__(self, secret: Renewed[str]) -> None:
         self._secret = secret
 
     def read(self, request: web.Request, *, is_https: bool) -> Memory | None:
-        """Return the content of the request's cookie. Returns None if it is missing, expired, or not ours."""
+        """Return the content of the request's cookies. Returns None if the main one is missing, expired, or not
+        ours."""
         sealed = request.cookies.get(_name(is_https), "").encode(errors="replace")
         try:
-            return msgspec.msgpack.decode(_fernet(newest(self._secret)).decrypt(sealed, KEPT_S), type=Memory)
+            memory = msgspec.msgpack.decode(_fernet(newest(self._secret)).decrypt(sealed, KEPT_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
+        for start in _CART_STARTS:
+            text = request.cookies.get(_cart_name(start, is_https), "")
+            for line in filter(None, map(_CART_LINE.fullmatch, text.split("|", _LINES_EACH)[:_LINES_EACH])):
+                memory.guest_cart[line[1]] = min(int(line[2]), QUANTITY_MAX)
+        return memory
 
-    def write(self, response: web.StreamResponse, memory: Memory, *, is_https: bool) -> None:
-        """Add the cookie to a response. It is `Lax`, because customers come back from their bank's site."""
-        sealed = _fernet(newest(self._secret)).encrypt(msgspec.msgpack.encode(memory)).decode()
-        response.set_cookie(_name(is_https), sealed, max_age=KEPT_S, httponly=True, samesite="Lax", secure=is_https)
+    def write(self, response: web.StreamResponse, memory: Memory, *, is_https: bool, sent: Container[str] = ()) -> None:
+        """Add the cookies to a response. `sent` are the names of the browser's cookies: those that the cart no longer
+        needs are deleted. All are `Lax`, because customers come back from their bank's site."""
+        put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_https)
+        main = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
+        put(_name(is_https), _fernet(newest(self._secret)).encrypt(main).decode(), max_age=KEPT_S)
+        lines = [f"{sku}:{quantity}" for sku, quantity in memory.guest_cart.items()]
+        for start in _CART_STARTS:
+            name, text = _cart_name(start, is_https), "|".join(lines[start : start + _LINES_EACH])
+            if text or name in sent:
+                put(name, text, max_age=KEPT_S if text else 0)
 
 
 @lru_cache(maxsize=1)
@@ -92,3 +115,7 @@ def _fernet(secret: str) -> MultiFernet:
 
 def _name(is_https: bool) -> str:
     return "__Host-shop" if is_https else "shop"  # with this prefix, a neighbouring domain cannot set the cookie
+
+
+def _cart_name(start: int, is_https: bool) -> str:
+    return f"{_name(is_https)}-cart-{start}"

@@ -21,11 +21,12 @@ _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 
 
 class OrderView(OverviewBody, frozen=True):
-    """`attention_codes` is empty on the customer's page."""
+    """`attention_codes` is empty on the customer's page. `names` has the name of each line, by SKU."""
 
     ship_to: PostalAddress | None
     attention_codes: tuple[str, ...]
     events: Page[EventBody]
+    names: dict[str, str]
 
     def action(self, name: str, number: int | None = None) -> ActionBody | None:
         """Return an action if the visitor can take it now. `name` is an `OrderAction`. `number` chooses a part."""
@@ -33,7 +34,7 @@ class OrderView(OverviewBody, frozen=True):
         return next((one for one in self.actions if one.name is wanted and number in (None, one.number)), None)
 
     def name_of(self, sku: str) -> str:
-        return next((line.name for line in self.order.lines if line.sku == sku), sku)
+        return self.names.get(sku, sku)
 
     @property
     def payment(self) -> PaymentBody | None:
@@ -73,7 +74,10 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         details(),
         get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
     )
-    return OrderView(**msgspec.structs.asdict(overview), ship_to=ship_to, attention_codes=codes, events=events)
+    names = {line.sku: line.name for line in overview.order.lines}
+    return OrderView(
+        **msgspec.structs.asdict(overview), ship_to=ship_to, attention_codes=codes, events=events, names=names
+    )
 
 
 def order_changes(visit: Visit) -> AsyncGenerator[None, None]:

@@ -27,7 +27,7 @@ _STYLE: Final = (_STATIC / "style.css").read_bytes()
 _SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
 STYLE_PATH: Final = f"/style-{hashlib.sha256(_STYLE).hexdigest()[:12]}.css"
 _SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
-# Only a larger page is compressed, such as an order of 100 lines. The size of a compressed page can betray its secrets
+# Only a larger page is compressed, such as an order of 250 lines. The size of a compressed page can betray its secrets
 # to somebody who listens to the network and can put text into the page (BREACH).
 _PLAIN_BYTES_MAX: Final = 64_000
 _HEADERS: Final = {

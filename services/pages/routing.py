@@ -31,6 +31,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from msgspec import Struct
 
 from services.contracts.catalogue import PICTURE_BYTES_MAX
+from services.contracts.orders import LINES_MAX
 from services.pages.backend import Refusal
 from services.pages.cookie import Cookies, Memory
 from services.pages.live import Streams
@@ -50,7 +51,7 @@ Show = Callable[[Visit], Awaitable[View | web.Response]]
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
-_FIELDS_MAX: Final = 300  # the receipt of a return has two for each of 100 lines
+_FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; together they hold 64 MiB
 _TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
@@ -111,7 +112,7 @@ class Router:
             # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
             may_write = not page.is_file and (memory is not None or request.method != "POST")
             if may_write and msgspec.msgpack.encode(visit.memory) != before:
-                self._cookies.write(response, visit.memory, is_https=is_https)
+                self._cookies.write(response, visit.memory, is_https=is_https, sent=request.cookies)
 
         response: web.StreamResponse
         try:

@@ -23,6 +23,7 @@ from services.pages.visit import Visit
 
 _KEPT_S: Final = 5.0  # longer than a double click, and shorter than the time for which an old refresh token is good
 _FORMS_MAX: Final = 10_000  # some 15 MB. With more, a form is done without this protection
+_LINES_AS_A_FORM: Final = 10  # this many lines of a guest's cart need as much memory as a form
 
 
 class _Done(NamedTuple):
@@ -35,6 +36,7 @@ class SentForms:
 
     def __init__(self) -> None:
         self._forms: dict[bytes, asyncio.Future[_Done | None]] = {}  # None: the form has failed
+        self._places = 0  # a form has one, and more if it comes with a guest's cart
 
     async def once(self, visit: Visit, answer: Callable[[], Awaitable[web.Response]]) -> web.Response:
         """Return the answer to the visitor's form. `answer` is called unless the same form has just succeeded."""
@@ -43,8 +45,10 @@ class SentForms:
         if earlier is not None and (done := await asyncio.shield(earlier)) is not None:
             visit.memory = done.memory
             return web.Response(status=303, headers={"Location": done.location})
-        if name in self._forms or len(self._forms) >= _FORMS_MAX:
+        if name in self._forms or self._places >= _FORMS_MAX:
             return await answer()
+        places = 1 + len(visit.memory.guest_cart) // _LINES_AS_A_FORM
+        self._places += places
         outcome = self._forms[name] = loop.create_future()
         done = None
         try:
@@ -55,9 +59,13 @@ class SentForms:
         finally:
             outcome.set_result(done)
             if done is None:
-                del self._forms[name]
+                self._forget(name, places)
             else:
-                loop.call_later(_KEPT_S, self._forms.pop, name)
+                loop.call_later(_KEPT_S, self._forget, name, places)
+
+    def _forget(self, name: bytes, places: int) -> None:
+        del self._forms[name]
+        self._places -= places
 
     def has_replaced_token(self, visit: Visit) -> bool:
         """Return whether the same form has just given this browser its present cookie. A sign-in does that, so the

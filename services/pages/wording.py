@@ -149,7 +149,6 @@ REFUSALS: Final = {
     "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
     "outdated_form": _OUTDATED,
     "no_pieces": N_("Choose at least one piece."),
-    "guest_cart_full": N_("Sign in to put more products into the cart."),
     "sku_taken": N_("A product with this SKU exists already."),
     "unknown_node": N_("The cluster has no such node."),
     "node_down": N_("This node is down already."),

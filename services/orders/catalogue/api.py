@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from services.contracts.catalogue import (
+    ONE_SKU,
     PICTURE_BYTES_MAX,
     QUANTITY_MAX,
     AdjustmentBody,
@@ -21,7 +22,7 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, StoredProduct, no_product
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.records import ONE_SKU, Product, Sku
+from services.orders.catalogue.records import Product, Sku
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search import Currency, Price, ProductSearch, ProductsQuery
 from services.shared.problems import Problem, field_problem

@@ -21,9 +21,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 import kvstore
+from services.contracts.catalogue import ONE_SKU
 from services.shared.store.ids import ID_MAX
 
-ONE_SKU: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 SKU_PATTERN: Final = rf"\A{ONE_SKU}\Z"
 Sku = Annotated[
     str,

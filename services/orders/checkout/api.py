@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated
 
 from aiohttp import web
 from msgspec import Meta
@@ -14,31 +14,39 @@ from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem, added
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.records import ONE_SKU, Sku
+from services.orders.catalogue.records import Sku
 from services.orders.checkout.bodies import cart_body, cart_item, priced, quote
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
+from services.orders.checkout.placement import LineItemInput
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody
-from services.shared.web.endpoints import Access, Call, Condition, Query, delete, get, post, put
+from services.shared.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
 from services.shared.web.etags import check_match, etag
 from services.shared.web.paging import Page, PageQuery
 
-_ONE_LINE: Final = rf"{ONE_SKU}:[1-9][0-9]{{0,5}}|{ONE_SKU}:{QUANTITY_MAX}"
+
+class QuoteInput(RequestBody, frozen=True):
+    """The goods to price. A SKU has the capitals of the list of products. The quantities of the same SKU are added."""
+
+    lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
 
 
-class QuoteQuery(Query, frozen=True):
-    lines: Annotated[
-        str,
-        Meta(
-            pattern=rf"\A({_ONE_LINE})(,({_ONE_LINE})){{0,{LINES_MAX - 1}}}\Z",
-            description=f"At most {LINES_MAX} times `SKU:quantity`, with commas between them. A SKU has the capitals "
-            "of the list of products. The quantities of the same SKU are added.",
-            examples=["mug-blue:2,tray:1"],
-        ),
-    ]
+class CartLineInput(RequestBody, frozen=True):
+    """The new quantity of a product. 0 removes it."""
+
+    sku: Sku
+    quantity: Annotated[int, Meta(ge=0, le=QUANTITY_MAX, examples=[2])]
+
+
+class CartLinesInput(RequestBody, frozen=True):
+    """The lines to change. If a product is named twice, the later quantity counts. If one line is refused, nothing
+    changes. With `skip_refused`, the other lines change."""
+
+    lines: Annotated[tuple[CartLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
+    skip_refused: bool = False
 
 
 class QuantityInput(RequestBody, frozen=True):
@@ -52,17 +60,16 @@ class CartApi:
         self._carts = carts
         self._limits = limits
 
-    @get("/v1/quote", {200: QuoteBody})
-    async def read_quote(self, call: Call, query: QuoteQuery) -> web.Response:
+    @post("/v1/quote", {200: QuoteBody}, reads_token=False)
+    async def read_quote(self, call: Call, body: QuoteInput) -> web.Response:
         """Price goods without a cart
 
         This is for a guest, whose cart the client keeps. Nothing is stored, and nothing is reserved. If a line could
         not be ordered, its `problem` says why.
         """
-        pairs = (line.split(":") for line in query.lines.split(","))
-        wanted = added(tuple(LineItem(sku, int(quantity)) for sku, quantity in pairs))
-        body = await quote(self._store, [CartLine(one.sku, one.quantity) for one in wanted], self._limits)
-        return json_response(encode(body))
+        wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
+        lines = [CartLine(one.sku, one.quantity) for one in wanted]
+        return json_response(encode(await quote(self._store, lines, self._limits)))
 
     @post(
         "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
@@ -95,6 +102,26 @@ class CartApi:
         owner = None if call.caller.is_staff else call.caller.user_id
         return await self._response(await read_cart(self._store, owner, id))
 
+    @patch(
+        "/v1/carts/{id}",
+        {200: CartBody},
+        access=Access.SIGNED_IN,
+        condition=Condition.OFFERED,
+        problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
+    )
+    async def change_cart_lines(self, call: Call, id: Id, body: CartLinesInput) -> web.Response:
+        """Set the quantities of many products in a cart
+
+        The rules are those for one product. Products that you do not name stay in the cart. To move the goods of a
+        guest into a cart, send `skip_refused`, and look in the answer for those that are missing.
+        """
+        skus = await self._catalogue.canonical_skus([line.sku for line in body.lines])
+        quantities = {sku: line.quantity for sku, line in zip(skus, body.lines, strict=True)}
+        check = partial(check_match, call.request)
+        stored = await self._carts.put_lines(call.caller.user_id, id, quantities, check, skip_refused=body.skip_refused)
+        call.count_bytes(len(encode([line for line in stored.cart.lines if line.sku in quantities])))
+        return await self._response(stored)
+
     @put(
         "/v1/carts/{id}/lines/{sku}",
         {200: CartBody},
@@ -111,7 +138,7 @@ class CartApi:
         """
         check = partial(check_match, call.request)
         sku = await self._catalogue.canonical_sku(sku)
-        return await self._response(await self._carts.put_line(call.caller.user_id, id, sku, body.quantity, check))
+        return await self._response(await self._carts.put_lines(call.caller.user_id, id, {sku: body.quantity}, check))
 
     @delete(
         "/v1/carts/{id}/lines/{sku}",

@@ -58,10 +58,9 @@ def cart_body(cart: Cart, lines: tuple[CartLineBody, ...] = ()) -> CartBody:
 
 
 async def _offers(store: kvstore.Client, lines: Sequence[CartLine]) -> dict[str, _Offer]:
-    """Return those products of the lines that exist, by SKU and in their order. All are read at one revision."""
+    """Return those products of the lines that exist, by SKU and in their order."""
     if not lines:
         return {}
-    # 100 of the largest products are 930 KB, so they fit into one result of the store (1 MiB).
     kinds = (product_key, on_hand_key, picture_hash_key)
     found = await read_keys(store, [key_of(line.sku) for line in lines for key_of in kinds])
     return {

@@ -21,7 +21,7 @@ To place an order from a cart, call `read_cart`. In the order's transaction comp
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -196,37 +196,44 @@ class Carts:
         orders = await read_keys(self._store, [order_key(cart.order_id) for cart in carts])
         return page.showing(map(_as_of, carts, orders))
 
-    async def put_line(
-        self, user_id: int, cart_id: int, sku: str, quantity: int, check: Callable[[int], None]
+    async def put_lines(
+        self,
+        user_id: int,
+        cart_id: int,
+        quantities: Mapping[str, int],
+        check: Callable[[int], None],
+        *,
+        skip_refused: bool = False,
     ) -> StoredCart:
-        """Set the quantity of a product in the cart. `check` is called with the cart's revision, and may raise to
-        refuse the change. Raises `Problem`: `not_found` (cart or product), `cart_ordered`, `product_unavailable`,
-        `mixed_currencies`, `too_many_lines`, `too_many_carts`."""
+        """Set the quantities of products in the cart, by SKU. 0 removes a product. `check` is called with the cart's
+        revision, and may raise to refuse the change. Raises `Problem`: `not_found` and `cart_ordered` for the cart,
+        `too_many_carts`, and those of `_line_for`. With `skip_refused`, such a line is left as it was instead."""
+        # The products are not compared. If one changes at this moment, the cart shows that as after any later change.
+        wanted = [sku for sku, quantity in quantities.items() if quantity]
+        products = {one.sku: one for one in await read_values(self._store, map(product_key, wanted), decode_product)}
 
-        async def change(txn: kvstore.Transaction, cart: Cart) -> Cart:
-            product = await _orderable(txn, sku)
-            line, currency = CartLine(sku, quantity, product.name), product.currency
-            others = [one for one in cart.lines if one.sku != sku]
-            if others and currency != cart.currency:
-                detail = f"The cart is in {cart.currency}, and {sku} is sold in {currency}: use another cart for it"
-                raise Problem("mixed_currencies", detail)
-            if len(others) == len(cart.lines):
-                if len(cart.lines) >= LINES_MAX:
-                    raise Problem("too_many_lines", f"A cart may have at most {LINES_MAX} products")
-                lines = (*cart.lines, line)
-            else:
-                lines = tuple(line if one.sku == sku else one for one in cart.lines)
-            if lines == cart.lines and currency == cart.currency:
+        def change(cart: Cart) -> Cart:
+            lines = {line.sku: line for line in cart.lines if quantities.get(line.sku) != 0}
+            currency = cart.currency if lines else ""
+            for sku in wanted:
+                try:
+                    lines[sku] = _line_for(sku, quantities[sku], products.get(sku), lines, currency)
+                except Problem:
+                    if not skip_refused:
+                        raise
+                else:
+                    currency = products[sku].currency
+            if tuple(lines.values()) == cart.lines and currency == cart.currency:
                 return cart
-            return _changed(cart, lines=lines, currency=currency)
+            return _changed(cart, lines=tuple(lines.values()), currency=currency)
 
         return await self._change(user_id, cart_id, check, change)
 
     async def delete_line(self, user_id: int, cart_id: int, sku: str, check: Callable[[int], None]) -> StoredCart:
-        """Remove a product from the cart. `check` works as in `put_line`. Raises `Problem`: `not_found` (cart or line),
-        `cart_ordered`, `too_many_carts`."""
+        """Remove a product from the cart. `check` works as in `put_lines`. Raises `Problem`: `not_found` (cart or
+        line), `cart_ordered`, `too_many_carts`."""
 
-        async def change(txn: kvstore.Transaction, cart: Cart) -> Cart:
+        def change(cart: Cart) -> Cart:
             lines = tuple(one for one in cart.lines if one.sku != sku)
             if len(lines) == len(cart.lines):
                 raise Problem("not_found", f"{sku[:100]} is not in this cart")
@@ -235,7 +242,7 @@ class Carts:
         return await self._change(user_id, cart_id, check, change)
 
     async def delete(self, user_id: int, cart_id: int, check: Callable[[int], None]) -> None:
-        """Delete the cart. `check` works as in `put_line`. Raises `Problem`: `not_found`, `cart_ordered`."""
+        """Delete the cart. `check` works as in `put_lines`. Raises `Problem`: `not_found`, `cart_ordered`."""
 
         async def body(txn: kvstore.Transaction) -> None:
             stored = await read_cart(txn, user_id, cart_id)
@@ -251,7 +258,7 @@ class Carts:
         user_id: int,
         cart_id: int,
         check: Callable[[int], None],
-        change: Callable[[kvstore.Transaction, Cart], Awaitable[Cart]],
+        change: Callable[[Cart], Cart],
     ) -> StoredCart:
         """Change the cart in a transaction. `change` returns the changed cart, or the same object for no change."""
         lease = await self.lease()
@@ -260,7 +267,7 @@ class Carts:
             stored = await read_cart(txn, user_id, cart_id)
             check(stored.revision)
             check_active(stored.cart)
-            cart = await change(txn, stored.cart)
+            cart = change(stored.cart)
             if stored.was_ordered:
                 found = await txn.range(prefix=active_carts_of(user_id), keys_only=True)
                 if found.count >= CARTS_MAX:
@@ -281,12 +288,17 @@ def _too_many_carts() -> Problem:
     return Problem("too_many_carts", f"You have {CARTS_MAX} carts: order or delete one first")
 
 
-async def _orderable(txn: kvstore.Transaction, sku: str) -> Product:
-    """Return the product if it can be ordered. Raises `Problem`: `not_found`, `product_unavailable`."""
-    record = await txn.get(product_key(sku))
-    if record is None:
+def _line_for(sku: str, quantity: int, product: Product | None, lines: dict[str, CartLine], currency: str) -> CartLine:
+    """Return the line of a product for a cart that has these lines and this currency. Raises `Problem`: `not_found`,
+    `product_unavailable`, `mixed_currencies`, `too_many_lines`."""
+    if product is None:
         raise no_product(sku)
-    product = decode_product(record.value)
     if not product.is_active:
         raise Problem("product_unavailable", f"{sku} is not for sale any more")
-    return product
+    others = len(lines) - (sku in lines)
+    if others and product.currency != currency:
+        detail = f"The cart is in {currency}, and {sku} is sold in {product.currency}: use another cart for it"
+        raise Problem("mixed_currencies", detail)
+    if others >= LINES_MAX:
+        raise Problem("too_many_lines", f"A cart may have at most {LINES_MAX} products: use another cart for {sku}")
+    return CartLine(sku, quantity, product.name)

@@ -8,8 +8,8 @@ One of four indexes gives the candidates:
   them, the newest first. Only confirmed orders wait for a capture, a shipment or a delivery.
 
 If the query has a period, only this part of the index is read. Then the record of each candidate is read, and all
-conditions are checked against it. A page ends after `SCANNED_MAX` candidates. So it may have fewer orders than were
-asked for, or none, and its cursor continues after them.
+conditions are checked against it. A page ends after `SCANNED_MAX` candidates, and earlier if they have many
+lines. So it may have fewer orders than were asked for, or none, and its cursor continues after them.
 
 This service knows no emails. To search by one, a client first asks the user service for the id of the account.
 
@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 import kvstore
-from services.contracts.orders import OrderBody
+from services.contracts.orders import LINES_MAX, OrderBody
 from services.contracts.states import OrderState
 from services.orders.catalogue.records import Sku
 from services.orders.order.bodies import order_of
@@ -125,6 +125,9 @@ class OrderQuery(PageQuery, frozen=True):
 # Candidates that are read for one page, if the index alone cannot decide. The next page continues after them.
 SCANNED_MAX: Final = 500
 _READ_AT_ONCE: Final = 100  # candidates; if all of them match, that is a full page
+# A page ends when its orders have this many lines: 0.5 MB, or 3 MB with the longest names. Only large orders reach it.
+_LINES_SHOWN_MAX: Final = 10 * LINES_MAX
+_LINES_SCANNED_MAX: Final = 100 * LINES_MAX  # the same for all candidates: it bounds the time for a page
 
 _Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code", "waits_for"]
 
@@ -222,18 +225,24 @@ class OrderSearch:
             await self._audit.record_view(staff, query.user_id)
         found = await self._candidates(wanted)
         chosen: list[OrderBody] = []
-        looked_at = 0
-        while looked_at < len(found.ids) and len(chosen) < query.limit:
+        looked_at = lines_scanned = lines_shown = 0
+        is_full = False
+        while looked_at < len(found.ids) and not is_full:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
             keys = map(order_key, found.ids[looked_at : looked_at + size])
             orders = await read_values(self._store, keys, decode_order)
             matching = await self._matching(wanted, orders)
             for order in orders:
-                if len(chosen) == query.limit:
-                    break
                 looked_at += 1
+                lines_scanned += len(order.lines)
                 if order.id in matching:
                     chosen.append(order_of(order))
+                    lines_shown += len(order.lines)
+                is_full = (
+                    len(chosen) == query.limit or lines_shown >= _LINES_SHOWN_MAX or lines_scanned >= _LINES_SCANNED_MAX
+                )
+                if is_full:
+                    break
         more = found.more or looked_at < len(found.ids)
         return Page(chosen, more, cursor_of(found.places[looked_at - 1]) if more else None)
 

@@ -25,7 +25,7 @@ from services.shared.web.endpoints import Query
 from services.shared.web.paging import moment_of
 
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
-# These limit the cost of one request. A usual order has less than 1 KB, but the largest have 60 KB.
+# These limit the cost of one request. A usual order has less than 1 KB, but the largest have 270 KB.
 ORDERS_MAX: Final = 20_000
 BYTES_MAX: Final = 32 * 1024 * 1024
 # Other requests wait while a result of the store is made or decoded. With these sizes, that takes some milliseconds.

@@ -1,4 +1,4 @@
-"""The cart. The order service keeps the cart of a user. The cart of a guest is in the cookie until the sign-in."""
+"""The cart. The order service keeps the cart of a user. The cart of a guest is in cookies until the sign-in."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ from typing import Final
 
 from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX, ProductBody
+from services.contracts.orders import LINES_MAX, LineItem
 from services.pages.backend import Refusal, wrong_field
-from services.pages.cookie import GUEST_LINES_MAX
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.visit import Visit
 from services.pages.wording import N_
 from services.shared.web import paging
+
+_NOT_ALL_STAYED: Final = N_("Some products could not stay in your cart. Please check it.")
 
 
 async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
@@ -25,21 +27,24 @@ async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
 async def users_cart(visit: Visit) -> CartBody | None:
     """Return the user's cart, or None for a guest. Raises `Refusal`.
 
-    First move the lines that the user chose as a guest into it. Each stays in the cookie until it has arrived, so none
-    is lost while the order service is away. If the cart has the product already, the larger quantity counts. So it does
-    no harm to move a line twice."""
+    First move the lines that the user chose as a guest into it. They stay in the cookies until they have arrived, so
+    none is lost while the order service is away. If the cart has the product already, the larger quantity counts. So it
+    does no harm to move a line twice."""
     if visit.user is None:
         return None
     cart = await _newest_cart(visit)
     _count(visit, cart)
-    for sku, quantity in list(visit.memory.guest_cart.items()):
+    if visit.memory.guest_cart:
+        held = _held(cart)
+        wanted = {sku: max(held.get(sku, 0), quantity) for sku, quantity in visit.memory.guest_cart.items()}
         try:
-            cart = await _set_line(visit, cart, sku, max(_held(cart, sku), quantity))
+            cart = await _set_lines(visit, cart, wanted, skip_refused=True)
         except Refusal as refusal:
-            if refusal.status not in (404, 409, 422):  # the refusal is not about this line
+            if refusal.status not in (404, 409, 422):  # another attempt may succeed
                 raise
-            visit.say(N_("Some products could not stay in your cart. Please check it."))
-        del visit.memory.guest_cart[sku]
+        if not wanted.items() <= _held(cart).items():
+            visit.say(_NOT_ALL_STAYED)
+        visit.memory.guest_cart = {}
     return cart
 
 
@@ -56,7 +61,7 @@ async def add(visit: Visit) -> str:
     more = visit.number("quantity")
     if more < 1:
         raise wrong_field("quantity", "invalid_value")
-    await _set_line(visit, cart, product.sku, _held(cart or quote, product.sku) + more)
+    await _set_lines(visit, cart, {product.sku: _held(cart or quote).get(product.sku, 0) + more})
     visit.say(N_("The product is in your cart."))
     return "/cart"
 
@@ -64,33 +69,39 @@ async def add(visit: Visit) -> str:
 async def update(visit: Visit) -> str | None:
     """Save all quantities of the form, whichever of its buttons was pressed. So no typed number is lost."""
     cart, goes_on = await users_cart(visit), visit.text("then") == "checkout"
-    held = {line.sku: line.quantity for line in cart.lines} if cart is not None else dict(visit.memory.guest_cart)
+    held = _held(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
     wanted = {sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", held[sku]) for sku in held}
-    for sku, quantity in sorted(wanted.items(), key=lambda line: line[1]):  # a refusal must not keep a removed product
-        if quantity != held[sku] or (sku in changed and not goes_on and not visit.text("remove")):
-            cart = await _set_line(visit, cart, sku, quantity)
+    accepted = set() if goes_on or visit.text("remove") else changed
+    removed = {sku: 0 for sku, quantity in wanted.items() if not quantity}
+    others = {sku: count for sku, count in wanted.items() if count and (count != held[sku] or sku in accepted)}
+    for quantities in filter(None, (removed, others)):  # a refusal must not keep a removed product
+        cart = await _set_lines(visit, cart, quantities)
     if goes_on:
         return "/checkout"
     visit.say(N_("The cart is updated."))
     return None
 
 
-async def _set_line(visit: Visit, cart: CartBody | None, sku: str, quantity: int) -> CartBody | None:
-    """Set the quantity of a product. 0 removes it. Returns the cart of a user, and None for a guest."""
-    if not 0 <= quantity <= QUANTITY_MAX:
-        raise Refusal("too_many_pieces") if quantity > 0 else Refusal("no_pieces")
+async def _set_lines(
+    visit: Visit, cart: CartBody | None, quantities: dict[str, int], *, skip_refused: bool = False
+) -> CartBody | None:
+    """Set the quantities of products, by SKU. 0 removes one. Returns the cart of a user, and None for a guest."""
+    if min(quantities.values()) < 0:
+        raise Refusal("no_pieces")
+    if max(quantities.values()) > QUANTITY_MAX:
+        raise Refusal("too_many_pieces")
     if visit.user is None:
-        lines = {name: count for name, count in (visit.memory.guest_cart | {sku: quantity}).items() if count}
-        if len(lines) > GUEST_LINES_MAX:
-            raise Refusal("guest_cart_full", 409)
+        lines = {name: count for name, count in (visit.memory.guest_cart | quantities).items() if count}
+        if len(lines) > LINES_MAX:
+            raise Refusal("too_many_lines", 409)
         visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
         return None
     if cart is None:
         key = visit.header_value("key") if visit.form else visit.new_key()
         cart = (await visit.orders.send("POST", "/v1/carts", headers={"Idempotency-Key": key})).decoded(CartBody)
-    method, body = ("PUT", {"quantity": quantity}) if quantity else ("DELETE", None)
-    cart = (await visit.orders.send(method, f"/v1/carts/{cart.id}/lines/{sku}", body)).decoded(CartBody)
+    body = {"lines": _as_lines(quantities), "skip_refused": skip_refused}
+    cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body)).decoded(CartBody)
     _count(visit, cart)
     return cart
 
@@ -105,13 +116,20 @@ async def _newest_cart(visit: Visit) -> CartBody | None:
 
 
 async def _guests_cart(visit: Visit) -> QuoteBody | None:
-    """Have the order service price the cookie's cart."""
-    lines = ",".join(f"{sku}:{quantity}" for sku, quantity in visit.memory.guest_cart.items())
-    return await visit.orders.get("/v1/quote", QuoteBody, lines=lines) if lines else None
+    """Have the order service price the cart in the cookies."""
+    lines, pieces = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
+    if visit.user is None and pieces < visit.memory.cart_pieces:  # the browser has not kept or sent all cookies
+        visit.say(_NOT_ALL_STAYED)
+        visit.memory.cart_pieces = pieces
+    return (await visit.orders.send("POST", "/v1/quote", {"lines": lines})).decoded(QuoteBody) if lines else None
 
 
-def _held(cart: CartBody | QuoteBody | None, sku: str) -> int:
-    return sum(line.quantity for line in cart.lines if line.sku == sku) if cart is not None else 0
+def _as_lines(quantities: dict[str, int]) -> list[LineItem]:
+    return [LineItem(sku, quantity) for sku, quantity in quantities.items()]
+
+
+def _held(cart: CartBody | QuoteBody | None) -> dict[str, int]:
+    return {line.sku: line.quantity for line in cart.lines} if cart is not None else {}
 
 
 def _count(visit: Visit, cart: CartBody | None) -> None:

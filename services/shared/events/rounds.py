@@ -24,9 +24,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, filterfalse, zip_longest
+from itertools import accumulate, chain, filterfalse, zip_longest
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -48,6 +48,9 @@ AT_ONCE: Final = 8  # requests to one receiver
 # the 1,024 operations of a transaction.
 _EVENTS_MAX: Final = 100
 _SUBJECTS_MAX: Final = 50
+# The same in bytes, because the event of a large order has 24 KB. A round writes each event at most once, and a
+# transaction may have 1.5 MiB.
+_BYTES_MAX: Final = 512 * 1024
 _SCANNED_MAX: Final = 1000  # for a configured subscriber: it needs no writes, and many events may be outdated
 ROUND_S: Final = 5.0  # no request begins after this time. If the process dies, the events of a round are sent again
 _PAUSE_S: Final = 5.0
@@ -154,6 +157,11 @@ class _Line:
     has_failed: bool = False
 
 
+def _fitting(sizes_bytes: Iterable[int]) -> int:
+    """Return how many of the first events a round takes. If there are any, it takes at least one."""
+    return max(1, sum(total <= _BYTES_MAX for total in accumulate(sizes_bytes)))
+
+
 class SubscriptionRound:
     """One round for a subscription. Call `run` once."""
 
@@ -174,6 +182,9 @@ class SubscriptionRound:
     async def run(self, log: EventLog, types: Collection[str]) -> Outcome:
         """Send the new events of these types, and the held ones that are due."""
         batch = await log.read(self._store, self._progress.cursor, _EVENTS_MAX, types)
+        fitting = _fitting(len(encode(event)) for event in batch.events)
+        if fitting < len(batch.events):
+            batch = batch._replace(events=batch.events[:fitting], last=batch.events[fitting - 1], has_more=True)
         swept = await log.swept(self._store)
         if "" < self._progress.cursor < sequence_of(swept):  # an empty cursor asks for all that is left
             self._counts["missed"] += 1
@@ -235,11 +246,17 @@ class SubscriptionRound:
             subjects[subject] = None
             self._write(kvstore.Delete(record.key))
         each = _EVENTS_MAX // max(1, len(subjects))
-        held = await read_ranges(self._store, [below(self._keys.held_of(subject), each) for subject in subjects])
-        return {
-            subject: _Line([decode_undelivered(one.value) for one in records], True, len(records) == each)
-            for subject, records in zip(subjects, held, strict=True)
-        }
+        # Not one transaction: that is refused if the events are large, and a read of its own returns fewer.
+        held = await asyncio.gather(
+            *(self._store.range(prefix=self._keys.held_of(one), limit=each) for one in subjects)
+        )
+        left = _fitting(len(record.value) for one in held for record in one.records)
+        lines: dict[str, _Line] = {}
+        for subject, one in zip(subjects, held, strict=True):
+            taken = [decode_undelivered(record.value) for record in one.records[:left]]
+            lines[subject] = _Line(taken, True, one.more or len(taken) < len(one.records))
+            left -= len(taken)
+        return lines
 
     async def _with_held_events(self, subjects: list[str]) -> set[str]:
         if not self._progress.retry_ms:

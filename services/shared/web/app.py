@@ -69,11 +69,17 @@ _HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body
 METRICS: Final = web.AppKey("metrics", Metrics)
 NEEDED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
 
+# The defaults of aiohttp: 128 headers of 8 KiB. If an application allows larger ones, it gets fewer.
+_HEADER_BYTES_MAX: Final = 8190
+_ALL_HEADERS_BYTES_MAX: Final = 128 * _HEADER_BYTES_MAX
 
-def plain_app(store: kvstore.Client | None, access_log: AccessLog | None = None) -> web.Application:
+
+def plain_app(
+    store: kvstore.Client | None, access_log: AccessLog | None = None, header_bytes_max: int = _HEADER_BYTES_MAX
+) -> web.Application:
     """Make an application for clients that has only the health checks. `store` is the one without which it is not
-    ready, or None. The caller closes the store and the log."""
-    app = _framed_app(State(), Metrics(), access_log)
+    ready, or None. `header_bytes_max` is the size of one header. The caller closes the store and the log."""
+    app = _framed_app(State(), Metrics(), access_log, header_bytes_max)
     app[PROXIES], app[NEEDED_STORE] = Proxies(), store
     app.add_routes([web.get("/readyz", Health(store, app[STATE]).answer_stranger)])
     return app
@@ -112,9 +118,12 @@ def operators_app(
     return app
 
 
-def _framed_app(state: State, metrics: Metrics, access_log: AccessLog | None) -> web.Application:
+def _framed_app(
+    state: State, metrics: Metrics, access_log: AccessLog | None, header_bytes_max: int = _HEADER_BYTES_MAX
+) -> web.Application:
     middlewares = [*tracing.server_middlewares(), _frame(state, metrics, access_log)]
-    app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
+    headers = {"max_field_size": header_bytes_max, "max_headers": _ALL_HEADERS_BYTES_MAX // header_bytes_max}
+    app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX, handler_args=headers)
     app[STATE], app[METRICS] = state, metrics
     app.add_routes([web.get("/livez", _is_alive), web.get("/problems/{code}", _problem_page)])
     return app

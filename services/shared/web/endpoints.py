@@ -209,10 +209,10 @@ class Call:
         if self._allowance is not None and role is Role.CUSTOMER:
             self._allowance.take(user_id, client_address(self.request))
 
-    def count_answer(self, answer: Answer) -> None:
-        """Count the answer to a command. It is stored with the command."""
-        if self._allowance is not None and self.caller.role is Role.CUSTOMER and not answer.is_repeated:
-            self._allowance.add(self.caller.user_id, client_address(self.request), len(answer.body))
+    def count_bytes(self, size_bytes: int) -> None:
+        """Count the size of a change that may be large. This is done for the answer to each command."""
+        if self._allowance is not None and self.caller.role is Role.CUSTOMER:
+            self._allowance.add(self.caller.user_id, client_address(self.request), size_bytes)
 
 
 # --- declaring --------------------------------------------------------------------------------------------------------
@@ -355,7 +355,8 @@ class Api:
                     answered = await handler(call, **arguments)
                     if not isinstance(answered, Answer):
                         return answered
-                    call.count_answer(answered)
+                    if allowance is not None and not answered.is_repeated:
+                        call.count_bytes(len(answered.body))
                     return command_response(answered)
                 except kvstore.Refused as refusal:
                     if call.is_repeated or not forget_lost(refusal, began_s):

@@ -96,9 +96,9 @@ class Allowance:
         if counted is not None:
             self._of_address.take(counted)
 
-    def add(self, user_id: int, address: str, answer_bytes: int) -> None:
-        """Count the answer to a command."""
-        kib, counted = 2 * answer_bytes / 1024, counted_address(address)
+    def add(self, user_id: int, address: str, size_bytes: int) -> None:
+        """Count the answer to a command, or the new lines of a cart."""
+        kib, counted = 2 * size_bytes / 1024, counted_address(address)
         if counted is not None:
             self._of_address.add(counted, kib)
         self._of_customer.add(user_id, kib)

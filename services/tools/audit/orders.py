@@ -46,7 +46,7 @@ PARTS: Final[dict[str, tuple[bytes, Callable[[bytes], Any]]]] = {
 ORPHAN: Final = declare(
     "orphan", "Payments, refunds, shipments, returns, events, addresses and notes belong to an existing order."
 )
-# Orders in a batch. If each has a hundred lines and a hundred parts, a batch takes some 50 MB.
+# Orders in a batch. An order with the most lines and parts has a few MB, and a usual one a few KB.
 _BATCH: Final = 64
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
+from services.contracts.orders import LINES_MAX
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import Person, Shop, problem
 
@@ -43,8 +44,13 @@ async def test_anybody_gets_a_quote_and_learns_nothing_of_archived_products(shop
     secret = {"name": "Not announced yet", "price": 1, "currency": "USD", "is_active": False}
     await shop.orders.put("/v1/products/new", json=secret, headers=staff.headers)
 
+    async def ask(lines: str) -> Any:
+        pairs = (line.split(":") for line in lines.split(",") if line)
+        body = {"lines": [{"sku": sku, "quantity": int(count)} for sku, count in pairs]}
+        return await shop.orders.post("/v1/quote", json=body)
+
     async def quote(lines: str) -> Any:
-        return await (await shop.orders.get("/v1/quote", params={"lines": lines})).json()
+        return await (await ask(lines)).json()
 
     good = await quote("cup:1,cup:2")
     assert (good["total"], good["currency"], good["can_be_ordered"], len(good["lines"])) == (3750, "EUR", True, 1)
@@ -52,7 +58,7 @@ async def test_anybody_gets_a_quote_and_learns_nothing_of_archived_products(shop
     problems = ["product_unavailable", "insufficient_stock", "mixed_currencies", "product_unavailable"]
     assert ([line["problem"] for line in bad["lines"]], bad["can_be_ordered"]) == (problems, False)
     assert bad["lines"][0] == bad["lines"][3] | {"sku": "new", "name": "new"}
-    longest = [f"{number:064}:1000000" for number in range(101)]
-    assert len((await quote(",".join(longest[:100])))["lines"]) == 100
-    for lines in ("", "cup", "cup:0", "cup:-1", "cup:1000001", "cup:1,", "../order:1", ",".join(longest)):
-        await problem(await shop.orders.get("/v1/quote", params={"lines": lines}), 400, "invalid_parameter")
+    longest = [f"{number:064}:1000000" for number in range(LINES_MAX + 1)]
+    assert len((await quote(",".join(longest[:-1])))["lines"]) == LINES_MAX
+    for lines in ("", "cup:0", "cup:-1", "cup:1000001", "../order:1", ",".join(longest)):
+        await problem(await ask(lines), 422, "invalid_body")

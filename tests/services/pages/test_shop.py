@@ -6,7 +6,9 @@ import asyncio
 import json
 import re
 
-from services.pages.cookie import GUEST_LINES_MAX
+import pytest
+
+from tests.services.helpers.many_products import SKUS, stock_all
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
@@ -75,18 +77,6 @@ async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pa
     assert (await guest.open("/cart")).text(".count") == "1"
 
 
-async def test_a_cart_of_100_lines_is_sent_in_less_than_100_kb(pages: Pages) -> None:
-    customer, shop = await pages.customer(), pages.paid.shop
-    skus = [f"sku-{number}" for number in range(100)]
-    await asyncio.gather(*(shop.stock(pages.paid.staff, sku, 1) for sku in skus))
-    fields = (await customer.open("/products/cup")).fields("add")
-    for sku in skus:
-        await customer.request("POST", customer.url.with_path(f"/products/{sku}"), data=fields, allow_redirects=False)
-    async with customer.session.get(customer.url.with_path("/cart")) as answer:
-        assert (await answer.text()).count("pieces:") == 100
-        assert int(answer.headers["Content-Length"]) < 30_000
-
-
 async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages) -> None:
     customer = await (await pages.customer()).put_into_cart("cup")
     await customer.open("/checkout")
@@ -100,14 +90,35 @@ async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages
     await customer.waits_for("Confirmed", "#state")
 
 
-async def test_the_fullest_cart_of_a_guest_fits_into_a_cookie(pages: Pages) -> None:
-    guest = await pages.guest()
-    fields = (await guest.open("/products/cup")).fields("add", {"quantity": 1_000_000})
-    for sku in (f"{number:064}" for number in range(GUEST_LINES_MAX + 1)):
-        await pages.paid.shop.stock(pages.paid.staff, sku, 1)
-        await guest.request("POST", guest.url.with_path(f"/products/{sku}"), data=fields, allow_redirects=False)
-    assert (guest.status, guest.text("[role=alert]")) == (409, "Sign in to put more products into the cart.")
-    assert 2000 < len(next(iter(guest.session.cookie_jar)).OutputString()) < 4096
+async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_account(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers send more than aiohttp does
+    await stock_all(pages.store, "A thing")
+    await (await pages.customer("ada@example.com")).put_into_cart("cup")
+    guest = await (await pages.guest()).open("/products/cup")
+    fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
+    lines = [f"{sku}:1000000" for sku in SKUS[:-1]] + ["../order:1"]  # a guest can write anything into these cookies
+    jar.update_cookies(
+        {f"shop-cart-{at}": "|".join(lines[at : at + 50]) for at in range(0, len(SKUS), 50)}, guest.url.origin()
+    )
+    await guest.request("POST", guest.url.with_path(f"/products/{SKUS[-1]}"), data=fields, allow_redirects=False)
+    assert guest.status == 303
+    assert 3600 < max(len(cookie.OutputString()) for cookie in jar) < 4096
+    await guest.request("POST", guest.url.with_path("/products/cup"), data=fields)
+    assert (guest.status, guest.text("[role=alert]")) == (409, "The cart is full. Order it, or remove a product.")
+
+    other = await (await pages.guest()).put_into_cart("cup")
+    other.session.cookie_jar.clear(lambda cookie: cookie.key != "shop")
+    assert "Some products could not stay in your cart" in (await other.open("/cart")).html
+
+    await guest.sign_in("ada@example.com")
+    assert "Some products could not stay in your cart" in guest.html
+    assert [cookie.key for cookie in jar] == ["shop"]
+    await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in SKUS[:-1]})
+    assert guest.text(".count") == str(1 + 2 * len(SKUS[:-1]))
+    assert guest.headers is not None
+    assert int(guest.headers["Content-Length"]) < 30_000  # it is compressed
 
 
 async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> None:

@@ -429,3 +429,21 @@ async def test_a_cart_and_its_places_in_lists_end_together(shop: Shop) -> None:
     await shop.store.revoke_lease(record.lease)
     assert await records(shop, ada) == (0, 0, 0)
     await problem(await shop.orders.get(path, headers=ada.headers), 404, "not_found")
+
+
+async def test_many_lines_change_together_or_not_at_all_unless_refused_ones_are_skipped(shop: Shop) -> None:
+    staff, ada = await shop.staff(), await shop.customer()
+    for sku, currency in (("cup", "EUR"), ("pot", "EUR"), ("vase", "JPY")):
+        await shop.stock(staff, sku, 5, currency=currency)
+    path = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
+
+    async def change(quantities: dict[str, int], who: Person = ada, **more: bool) -> ClientResponse:
+        lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
+        return await shop.orders.patch(path, json={"lines": lines, **more}, headers=who.headers)
+
+    await problem(await change({"cup": 1}, await shop.customer()), 404, "not_found")
+    await problem(await change({"pot": 1, "vase": 1}), 422, "mixed_currencies")
+    cart = await (await change({"CUP": 2, "vase": 1, "nothing": 1}, skip_refused=True)).json()
+    assert (cart["version"], [(line["sku"], line["quantity"]) for line in cart["lines"]]) == (2, [("cup", 2)])
+    cart = await (await change({"vase": 1, "cup": 0, "pot": 0})).json()
+    assert (cart["currency"], [line["sku"] for line in cart["lines"]]) == ("JPY", ["vase"])

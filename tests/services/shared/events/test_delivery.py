@@ -113,6 +113,23 @@ async def test_after_an_outage_each_subject_gets_all_its_events_once_and_in_orde
         assert [n for n in receiver.got if n % 7 == subject] == list(range(subject, 90, 7))
 
 
+@pytest.mark.parametrize("subjects", [1, 40])
+async def test_large_events_are_held_and_given_up_though_one_transaction_cannot_take_all(
+    publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, subjects: int
+) -> None:
+    monkeypatch.setattr(rounds, "_PAUSE_S", 0.0)
+    number = (await publisher.subscribe(url=receiver.url))["id"]
+    receiver.refused = set(range(80))
+    for n in range(80):
+        event = ("shipment.shipped", f"orders/{n % subjects}", {"n": n, "lines": "x" * 24_000})
+        await publisher.shop.store.txn(success=[EVENT_LOG.append(event)])
+    await publisher.settled(number)
+    publisher.clock.ahead_s = RETRIES_S + 3600
+    await publisher.settled(number)
+    given_up = await publisher.shop.store.range(prefix=SubscriberKeys(Service.ORDERS, number).given_up, keys_only=True)
+    assert given_up.count == 80
+
+
 async def test_a_slow_receiver_loses_nothing_when_rounds_end_early(
     publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:

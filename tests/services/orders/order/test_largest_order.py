@@ -1,0 +1,98 @@
+"""The largest order goes through its whole life. The store refuses a transaction that passes one of its limits, so each
+step shows that no order gets stuck there."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import kvstore
+from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.orders import LINES_MAX, LineItem
+from services.orders.fulfilment import fulfilment_rules as rules
+from services.orders.fulfilment.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.tools.audit.run import audit
+from tests.services.helpers.many_products import LONGEST_NAME, SKUS, each, stock_all
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import problem
+from tests.services.orders.test_delivery_addresses import erased
+
+WHY = "😀" * 500
+
+
+def _all(quantity: int) -> tuple[LineItem, ...]:
+    return tuple(LineItem(sku, quantity) for sku in SKUS)
+
+
+def _parcels(draft: Draft) -> None:
+    """Ship five more parcels, but not the last one. Each loses pieces. The first arrives, and the others come back."""
+    for number in range(draft.order.shipments + 1, SHIPMENTS_MAX)[:5]:
+        rules.ship(draft, _all(40_000), LONGEST_NAME, LONGEST_NAME)
+        rules.lose(draft, number, _all(10_000), WHY)
+        if number == 1:
+            rules.deliver(draft, number)
+        else:
+            rules.take_back(draft, number, _all(20_000), WHY)
+
+
+def _returns(draft: Draft) -> None:
+    """Receive five more returns, but not the last one."""
+    for number in range(draft.order.returns + 1, RETURNS_MAX)[:5]:
+        rules.request_return(draft, _all(1000), WHY)
+        rules.approve_return(draft, number, WHY)
+        rules.receive_return(draft, number, None, _all(1000), 0, WHY)
+
+
+async def test_the_largest_order_with_the_most_parts(store: kvstore.Client, tmp_path: Path) -> None:
+    await stock_all(store, description="😀" * 2000)
+    async with PaidShop(store, tmp_path) as paid:
+        staff, buyer, client = paid.staff, paid.buyer, paid.shop.orders
+        more = await paid.say(buyer, "/v1/orders", {"lines": [*each(1), {"sku": "cup", "quantity": 1}]})
+        assert f"send at most {LINES_MAX}" in (await problem(more, 422, "invalid_body"))["detail"]
+
+        # A cart with other capitals. The first attempt to order it fails, because a price has changed.
+        cart = await paid.did(buyer, "/v1/carts")
+        lines = [{"sku": sku.lower(), "quantity": QUANTITY_MAX} for sku in SKUS]
+        filled = await client.patch(f"/v1/carts/{cart['id']}", json={"lines": lines}, headers=buyer.headers)
+        assert (await filled.json())["can_be_ordered"]
+        body = json.dumps({"lines": each(QUANTITY_MAX, name=LONGEST_NAME), "ship_to": ADDRESS}, ensure_ascii=False)
+        answer = await client.post(
+            "/v1/orders", data=body, headers={**buyer.once(), "Content-Type": "application/json"}
+        )
+        assert answer.status == 201, await answer.text()
+        order = await answer.json()
+        record = await store.get(f"orders/product/{SKUS[-1]}".encode())
+        assert record is not None
+        await store.put(record.key, record.value.replace(b"1000000", b"1000001"))
+        other = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
+        assert other["total"] == order["total"] + QUANTITY_MAX
+        for one in (order, other):
+            await paid.paid(one)
+            await paid.becomes(one, state="confirmed")
+        await paid.did(buyer, f"/v1/orders/{other['id']}/cancel", {"reason": WHY})
+        await paid.becomes(other, state="cancelled")
+
+        # All parts but the last are made by the rules alone, because that is quicker.
+        for rule in (_parcels, _returns):
+            for _ in range(4):
+                await OrderStore(store).apply(order["id"], rule)
+        path = f"/v1/orders/{order['id']}"
+        parcel = {"lines": each(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
+        last = f"{path}/shipments/{SHIPMENTS_MAX}"
+        await paid.did(staff, f"{path}/shipments", parcel)
+        await paid.did(staff, f"{last}/lose", {"lines": each(10_000), "reason": WHY})
+        await paid.did(staff, f"{last}/take-back", {"restocked": each(20_000), "reason": WHY})
+        last = f"{path}/returns/{RETURNS_MAX}"
+        await paid.did(buyer, f"{path}/returns", {"lines": each(1000), "reason": WHY})
+        await paid.did(staff, f"{last}/approve", {"note": WHY})
+        await paid.did(staff, f"{last}/receive", {"received": each(1000), "restocked": each(1000), "note": WHY})
+        await paid.becomes(order, payment_status="partially_refunded")
+        assert len((await paid.get(f"{path}/overview", staff))["returns"]) == RETURNS_MAX
+        await erased(paid)
+        await paid.did(staff, f"{path}/cancel-lines", {"lines": each(QUANTITY_MAX - 30_000), "reason": WHY})
+        await paid.becomes(order, state="completed")
+        assert (await paid.get(f"{path}/details", staff))["ship_to"] is None
+        report = await audit(store, paid.books)
+        assert report.is_clean, report
