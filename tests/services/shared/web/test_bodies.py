@@ -15,6 +15,7 @@ from aiohttp import StreamReader, web
 from aiohttp.test_utils import make_mocked_request
 from msgspec import Struct
 
+from services.contracts.orders import LINES_MAX
 from services.orders.catalogue.api import ProductInput
 from services.orders.checkout.placement import OrderInput
 from services.shared.problems import Problem
@@ -59,7 +60,7 @@ def line(text: str) -> bytes:
         (b"[]", "", "invalid_type"),
         (b"null", "", "invalid_type"),
         (b'{"lines":[]}', "/lines", "invalid_value"),
-        (b'{"lines":[' + b",".join([b'{"sku":"a","quantity":1}'] * 101) + b"]}", "/lines", "invalid_value"),
+        (b'{"lines":[' + b",".join([b'{"sku":"a","quantity":1}'] * (LINES_MAX + 1)) + b"]}", "/lines", "invalid_value"),
         (line("7"), "/lines/1", "invalid_type"),
         (line('{"sku":"a"}'), "/lines/1/quantity", "missing"),
         (line('{"quantity":1}'), "/lines/1/sku", "missing"),
