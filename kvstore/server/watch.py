@@ -71,7 +71,7 @@ ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
 # time, if many watches match, or if the records before have to be found. A larger revision is read from history.
 SLICE_CHANGES = 512
 SLICE_S = 0.002
-# With more watches, one of them matches most entries. To search this many keys takes about 2 ms.
+# With more watches, most changes match one of them. To search this many keys takes about 2 ms.
 _FEW_WATCHES, _FEW_KEYS = 32, 4096
 # The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
 _WATCH_US, _SENT_BYTES_PER_US = 50, 512
@@ -515,20 +515,31 @@ class WatchHub:
         first = self._revision + 1
         if revision < first:
             return
-        if self._count and self._may_match(first):
-            revision = machine.revision  # more may have been applied during a pause
-            changes = machine.fresh_changes(first, SLICE_CHANGES)
+        keys = self._watched_keys(first)
+        if keys is None or keys:
+            changes = machine.fresh_changes(first, SLICE_CHANGES, keys)
             if not changes:  # a snapshot was installed, very much was applied at once, or revisions were skipped
                 self._all_fall_behind(first, revision)
             else:
-                self._deliver(changes, _State.LIVE, 0)
+                self._deliver(changes, _State.LIVE, 0, place_of(revision + 1))
         self._revision = revision
 
-    def _may_match(self, first: int) -> bool:
-        """Return False if surely no watch matches a change from revision `first` on. To find that out costs far less
-        than to go through the changes. So a few watches on quiet keys do not make other writes dearer."""
+    def _watched_keys(self, first: int) -> set[bytes] | None:
+        """Return the keys that have changed from revision `first` on and match a watch, or None if there are too many
+        keys or watches. This costs far less than to go through the changes. So a few watches do not make the writes of
+        other keys dearer. Never pauses."""
+        watched: set[bytes] = set()
+        if not self._count:
+            return watched
         keys = self._machine().fresh_keys(first, _FEW_KEYS) if self._count <= _FEW_WATCHES else None
-        return not keys or next(self._index.matching_any(keys), None) is not None
+        if not keys:
+            return None
+        keys.sort()
+        for watcher in self._watchers.values():
+            for watch in watcher.watches.values():
+                end = watch.start + b"\0" if watch.end is None else watch.end or _ABOVE_ALL_KEYS
+                watched.update(keys[bisect_left(keys, watch.start) : bisect_left(keys, end)])
+        return watched
 
     def _all_fall_behind(self, first: int, newest: int) -> None:
         """Let the live watches read the revisions from `first` to `newest` from history."""
@@ -544,10 +555,13 @@ class WatchHub:
         self._behind[watch] = None
         self._schedule()
 
-    def _deliver(self, changes: Iterable[Changed | LargeRevision], state: _State, first: Place) -> Place:
+    def _deliver(
+        self, changes: Iterable[Changed | LargeRevision], state: _State, first: Place, end: Place = 0
+    ) -> Place:
         """Send changes to the watches in `state` that match them and have everything before `first`.
 
-        There must be at least one change. Returns the place after the last one.
+        There must be at least one change. Returns the place after the last one, or `end` if no watch matches the
+        changes up to there.
         """
         machine = self._machine()
         encode = machine.event
@@ -577,6 +591,7 @@ class WatchHub:
                 pace(len(event) // _SENT_BYTES_PER_US)
                 touched[watch] = None
         assert place > first, f"history has nothing from {first} on"
+        place = max(place, end)
         for watch in paced(touched, 5):
             if watch.state is state:
                 watch.flush(place)

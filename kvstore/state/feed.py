@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence, Set
 
 from cachetools import FIFOCache
 from msgspec import Struct
@@ -134,13 +134,13 @@ class Feed:
             while len(fresh) > _FRESH_BATCHES or (self._fresh_bytes > _FRESH_BYTES and len(fresh) > 1):
                 self._fresh_bytes -= fresh.popleft().replaced_bytes
 
-    def fresh(self, first: int, most: int) -> list[Changed | LargeRevision] | None:
+    def fresh(self, first: int, most: int, keys: Set[bytes] | None = None) -> list[Changed | LargeRevision] | None:
         """Return every change from revision `first` on, or None if memory does not have them any more. A revision with
-        more than `most` changes comes as one `LargeRevision`."""
+        more than `most` changes comes as one `LargeRevision`. With `keys`, other single changes are left out."""
         if not self._fresh or self._fresh[0].first_revision > first:
             return None
         batches = [batch for batch in self._fresh if batch.last_revision >= first]  # more may come during a pause
-        return [part for batch in batches for part in _parts(batch, first, most)]
+        return [part for batch in batches for part in _parts(batch, first, most, keys)]
 
     def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
         """Return the keys that have changed from revision `first` on, and perhaps some more. Returns None if there are
@@ -231,13 +231,13 @@ def _stored_changes(
         place = after
 
 
-def _parts(batch: _Batch, first: int, most: int) -> Sequence[Changed | LargeRevision]:
+def _parts(batch: _Batch, first: int, most: int, wanted: Set[bytes] | None) -> Sequence[Changed | LargeRevision]:
     """Return the changes of a batch from revision `first` on, as `Feed.fresh` promises them."""
     events = batch.events
     count = len(events) // 3
     before: dict[bytes, bytes | None] = {}
     if count - (batch.last_revision - batch.first_revision) <= most:
-        return _changes(batch, first, before, 0, count)
+        return _changes(batch, first, wanted, before, 0, count)
     revisions: list[int] = events[1::3]  # type: ignore[assignment]
     parts: list[Changed | LargeRevision] = []
     done = begin = 0
@@ -245,7 +245,7 @@ def _parts(batch: _Batch, first: int, most: int) -> Sequence[Changed | LargeRevi
         revision = revisions[begin]
         end = bisect_right(revisions, revision, begin)
         if end - begin > most:
-            parts += _changes(batch, first, before, done, begin)
+            parts += _changes(batch, first, wanted, before, done, begin)
             keys: list[bytes] = events[3 * begin : 3 * end : 3]  # type: ignore[assignment]
             if revision >= first:
                 parts.append(LargeRevision(revision, keys))
@@ -254,30 +254,33 @@ def _parts(batch: _Batch, first: int, most: int) -> Sequence[Changed | LargeRevi
                 before.update({key: content or None for key, content in zip(keys, contents, strict=True)})  # type: ignore[misc]
             done = end
         begin = end
-    parts += _changes(batch, first, before, done, count)
+    parts += _changes(batch, first, wanted, before, done, count)
     return parts
 
 
-def _changes(batch: _Batch, first: int, before: dict[bytes, bytes | None], begin: int, end: int) -> list[Changed]:
-    """Return the events from `begin` to `end` that have revision `first` or later.
+def _changes(
+    batch: _Batch, first: int, wanted: Set[bytes] | None, before: dict[bytes, bytes | None], begin: int, end: int
+) -> list[Changed]:
+    """Return the events from `begin` to `end` that have revision `first` or later, and one of the `wanted` keys.
 
     `before` has the records that earlier events of the batch have made. The records of these events are added to it.
     """
     changes: list[Changed] = []
     events = batch.events
-    place = current = 0
-    for slot in paced(range(3 * begin, 3 * end, 3), 2):
+    revisions: list[int] = events[3 * begin + 1 : 3 * end : 3]  # type: ignore[assignment]
+    slots: Sequence[int] = range(3 * begin, 3 * end, 3)
+    if wanted is not None:
+        slots = [slot for slot in slots if events[slot] in wanted]
+    for slot in paced(slots, 2):
         key, revision, content = events[slot : slot + 3]
         assert isinstance(key, bytes)
         assert isinstance(revision, int)
         change = batch.changes[key]
         packed = change.record if content is None else content
         if revision >= first:
-            if revision != current:
-                current, place = revision, revision << _AT_BITS
+            place = revision << _AT_BITS | slot // 3 - begin - bisect_left(revisions, revision)
             is_last = slot + 3 == 3 * end or events[slot + 4] != revision
             after = (revision + 1) << _AT_BITS if is_last else place + 1
             changes.append(Changed(key, revision, place, after, packed, before.get(key, change.before), True))  # type: ignore[arg-type]
-            place = after
         before[key] = packed if isinstance(packed, bytes) else None
     return changes

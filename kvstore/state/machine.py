@@ -23,7 +23,7 @@ Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Set
 from contextlib import closing
 from weakref import WeakSet
 
@@ -567,12 +567,11 @@ class Machine:
         self._exports.append(export)
         return export
 
-    def fresh_changes(self, first: int, most: int) -> list[Changed | LargeRevision] | None:
-        """Return every change from revision `first` on, in order, or None if memory does not have them any more.
-
-        A revision with more than `most` changes comes as one `LargeRevision`.
-        """
-        return self._feed.fresh(first, most)
+    def fresh_changes(
+        self, first: int, most: int, keys: Set[bytes] | None = None
+    ) -> list[Changed | LargeRevision] | None:
+        """Return what `Feed.fresh` returns."""
+        return self._feed.fresh(first, most, keys)
 
     def fresh_keys(self, first: int, most: int) -> list[bytes] | None:
         """Return what `Feed.fresh_keys` returns."""
