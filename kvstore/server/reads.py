@@ -37,6 +37,7 @@ from kvstore.server.replies import ClientConnection, Reply, refusal, share_used,
 from kvstore.shares import ADMINS, FairQueue, Usage
 from kvstore.state.access import NOBODY
 from kvstore.state.machine import Machine
+from kvstore.state.txn import is_few_keys
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 
@@ -228,7 +229,7 @@ class Reads:
     def _begin(self, read: Waiting) -> int:
         """Answer a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
         request = read.request
-        if (type(request) is model.Range and request.end is None) or type(request) in _SHORT:
+        if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
             return self._answer(read)
         self._usage.add(read.caller)
         job = Job(partial(self._run_long, read), partial(self._fail_long, read), caller=read.caller)

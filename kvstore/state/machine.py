@@ -521,6 +521,9 @@ class Machine:
                 request.limit or request.revision or request.keys_only or request.count_only
             ):
                 return txn.read_point(self._position.revision, request.start, self._records.get(request.start))
+        elif type(request) is Txn and txn.is_few_keys(request):
+            if (result := txn.read_few_keys(self._position.revision, request, self._records.get)) is not None:
+                return result
         elif isinstance(request, (DescribeLease, ListLeases)):
             return self._read_leases(request, max(log_time_ms, self._position.log_time_ms))
         elif isinstance(request, model.ListAccess):

@@ -69,6 +69,9 @@ _OPERATION_US = 5
 # Putting this many bytes of the smallest records into a page takes this time. Larger records take less.
 _PACED_BYTES, _PACED_US = 16 * 1024, 500
 
+# Reading this many keys takes far less than a slice (`kvstore/work.py`).
+_FEW_KEYS_MAX = 32
+
 # The place of each target in the header of a packed record.
 _IN_HEADER = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
 _VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # Python 3.11 is slow to find the member of an enum
@@ -516,6 +519,35 @@ def read_point(revision: int, key: bytes, packed: bytes | None) -> bytes:
     if packed is None:
         return _encode(RangeResult(revision, (), 0))
     return _encode(RangeResult(revision, (record_of(key, packed),), 1))
+
+
+def is_few_keys(request: object) -> bool:
+    """Return whether a request is a transaction that only reads a few single keys as they are now."""
+    if type(request) is not Txn or request.compare or request.failure or len(request.success) > _FEW_KEYS_MAX:
+        return False
+    for part in request.success:
+        if type(part) is not Range or part.end is not None:
+            return False
+        if part.limit or part.revision or part.keys_only or part.count_only:
+            return False
+    return True
+
+
+def read_few_keys(revision: int, txn: Txn, get: Callable[[bytes], bytes | None]) -> bytes | None:
+    """Return what `execute` returns for a request that `is_few_keys`, at a third of its cost. Returns None if the
+    records may be too large for one result."""
+    results, size_bytes = [], 0
+    for part in txn.success:
+        key: bytes = part.start  # type: ignore[union-attr]
+        packed = get(key)
+        if packed is None:
+            results.append(RangeResult(revision, (), 0))
+            continue
+        size_bytes += _size_in_result(key, packed)
+        if size_bytes > model.RESULT_BYTES_MAX:
+            return None
+        results.append(RangeResult(revision, (record_of(key, packed),), 1))
+    return _encode(TxnResult(revision, True, tuple(results)))
 
 
 def read_digest(view: Overlay, request: model.Digest) -> bytes:
