@@ -228,9 +228,7 @@ class Rights:
                         key = operation.key
                         if not (key.startswith(writes) and key.startswith(reads)) or key.startswith(appends):
                             self.check(operation)
-                    elif not (
-                        type(operation) is Range and operation.end is None and operation.start.startswith(reads)
-                    ):
+                    elif not (type(operation) is Range and operation.end is None and operation.start.startswith(reads)):
                         self.check(operation)
                     position += 1
             except Refused as refusal:

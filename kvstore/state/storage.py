@@ -239,7 +239,8 @@ class _RocksBatch:
         """Return the batch for RocksDB. May pause if it is large."""
         put, written = self._native.put, self.written
         if len(written) <= _PACKED_AT_ONCE and sum(map(len, written.values())) <= _PACKED_BYTES_AT_ONCE:
-            list(map(put, written, written.values()))
+            keys = sorted(written)  # RocksDB searches for the place of a key from that of the key before
+            list(map(put, keys, map(written.__getitem__, keys)))
         else:
             for key, value in written.items():
                 put(key, value)
