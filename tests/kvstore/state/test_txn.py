@@ -29,6 +29,7 @@ from kvstore.protocol.model import (
     Txn,
     TxnResult,
 )
+from kvstore.state import txn
 from kvstore.state.machine import DATA
 from tests.kvstore.state.model import code_of, entry
 from tests.kvstore.state.node import StateNode
@@ -406,3 +407,30 @@ def test_many_small_records_stay_within_a_frame(store: Store) -> None:
     assert store.read(Range(b"", b"", count_only=True)).count == 40_000
     sorted_result = store.read(Range(b"", b"", sort=SortBy.VERSION))
     assert sorted_result.records == result.records
+
+
+# --- shortcuts ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("keys", [(), (b"a", b"absent", b"a"), (b"large",), (b"large", b"a"), (b"large", b"large")])
+def test_a_read_of_a_few_keys_has_the_answer_of_any_other_transaction(store: Store, keys: tuple[bytes, ...]) -> None:
+    store.apply(Put(b"a", b"1"), Put(b"large", bytes(model.VALUE_BYTES_MAX)))
+    request = Txn((), tuple(map(Range, keys)))
+    assert txn.is_few_keys(request)
+    assert [store.machine.read(request)] == store.raw(request)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        Txn((), (Delete(b"a"), Range(b"a"), Delete(b"b"))),
+        Txn((), (Put(b"a", b""), Delete(b"a\0"), Add(b"c", 1), Delete(b"b")), (Range(b"a"),)),
+    ],
+)
+def test_single_deletes_count_the_same_work_as_in_earlier_programs(request_: Txn) -> None:
+    """Otherwise replicas with different programs would refuse different requests."""
+    short: list[int] = []
+    general: list[int] = []
+    txn.check_written_once(request_, short.append)
+    txn._written(request_, general.append)
+    assert short == [sum(general)]
