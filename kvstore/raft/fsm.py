@@ -54,6 +54,9 @@ class StateMachine(Protocol):
     def flush(self) -> int:
         """Make the state durable. Return an index up to which it surely is. Runs in a thread, beside `apply`."""
 
+    def is_compacting(self) -> bool:
+        """Return whether the machine rewrites its files in the background. Cheap enough to ask before every sync."""
+
     def checkpoint(self, path: str) -> Checkpoint:
         """Flush, then write a consistent and durable copy into the new directory `path`. Runs
         in a thread, beside `apply`."""

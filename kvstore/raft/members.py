@@ -256,7 +256,7 @@ def newest_configuration(
     It is the last one in the log, committed or not. If the log holds none, it is the state machine's: `applied`, as of
     `applied_at`. If `applied` is empty, it is `initial`, with the place (0, 0).
 
-    Costs O(entries), but only membership changes, truncations and restarts call this.
+    Costs O(entries). Entries of other kinds may be left out.
     """
     for payload, index, term in reversed(entries):
         if payload[0] == EntryKind.MEMBERS:

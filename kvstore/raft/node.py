@@ -139,7 +139,7 @@ class RaftNode:
         except BaseException:
             self.machine.close()
             raise
-        self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times)
+        self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
         self._flush = StateFlush(env, config, self._wal, lambda n: self._replicas.lowest_needed(n), self._fail_storage)
         own = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
         self._roster = Roster(own, config.members)
@@ -493,6 +493,9 @@ class RaftNode:
             self._engine.tick()
             self._after_engine(now)
 
+    def _is_disk_busy(self) -> bool:
+        return self._flush.running or self._snapshots.is_active or self.machine.is_compacting()
+
     def _waits_for_disk(self) -> bool:
         return self._sole_voter and self._wal.last_index > self._wal.durable_index
 
@@ -661,7 +664,8 @@ class RaftNode:
     def _apply_roster(self) -> Configuration:
         """Give the roster the configuration in force and the committed one. Return the one in force."""
         machine = self.machine
-        known = self._wal.entries, machine.members, (machine.applied_term, machine.applied_index), self.config.members
+        applied_at = machine.applied_term, machine.applied_index
+        known = self._wal.member_entries, machine.members, applied_at, self.config.members
         members, at = newest_configuration(*known)
         self._roster.set_members(members, at, *committed_configuration(*known))
         self._transport.identity = self._roster.own

@@ -4,7 +4,7 @@ All writes that arrive while an entry is under way travel together in the next o
 the log, and one round trip. A single write on an idle node waits only for the end of the loop's turn.
 
 Rules
-- An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_REQUESTS_MAX`. A larger request travels alone. At most
+- An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`. A larger request travels alone. At most
   `IN_FLIGHT_MAX` entries are under way at a time.
 - Each access key has a line of its own, and all admins have one together. The line that has not been first in an entry
   for the longest time is first in the next one. Only the first request of an entry is never sent back for lack of
@@ -38,10 +38,12 @@ from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 from kvstore.system.meters import Meter
 
-# Large enough that framing and syncing cost almost nothing for each request. Small enough to send, sync and apply an
-# entry in a few milliseconds, so that no follower waits long for it.
+# Large enough that framing and syncing cost almost nothing for each request. Small enough to send and sync an entry in
+# a few milliseconds, so that no follower waits long for it.
 ENTRY_BYTES_MAX = 1024 * 1024
-ENTRY_REQUESTS_MAX = 8_192
+# An operation takes about 20 us to apply, so an entry takes about 10 ms. Its first request is answered only after its
+# last one is applied, and some steps cannot pause: to decode it, to read its keys, to write it, and to answer.
+ENTRY_OPERATIONS_MAX = 512
 # One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
 IN_FLIGHT_MAX = 4
 # A write waits for all entries before it, and four of the most costly ones take longer than a client waits. So after an
@@ -50,11 +52,11 @@ _SLOW_S, _CAREFUL_S = 1.0, 30.0
 # The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
 _ITEM_OVERHEAD_BYTES = 32
 
-# Reading stops at about the size of the four entries under way. So the next entries are full.
-WAITING_REQUESTS_HIGH, WAITING_REQUESTS_LOW = 4 * ENTRY_REQUESTS_MAX, 2 * ENTRY_REQUESTS_MAX
+# Reading stops when about a second of work waits. One client, or one access key, cannot have so much in flight.
+WAITING_REQUESTS_HIGH, WAITING_REQUESTS_LOW = 32_768, 16_384
 WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MAX
 # After they were told to stop, the connections may still pass on what they have read: up to 256 KiB each.
-WAITING_REQUESTS_MAX = 16 * ENTRY_REQUESTS_MAX
+WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
 
 # A leader may be unable to take proposals for a moment: during a hand-over, or until its first entry is committed.
@@ -63,15 +65,27 @@ _HOLD_S = 3.0
 _HOLD_POLL_S = 0.01
 
 
+def operations_in(request: model.Mutation) -> int:
+    """Return how many operations a request names: a measure of the time to apply it, at least 1. O(1) but for Redis.
+
+    Nested transactions and ranges count as one. Their work is counted, and cut into slices, when they are applied.
+    """
+    if type(request) is model.Txn:
+        return 1 + len(request.compare) // 2 + max(len(request.success), len(request.failure))
+    if type(request) is model.RunCommands:
+        return max(1, sum(len(block.commands) for block in request.blocks))
+    return 1
+
+
 class _Entry:
     """Requests that travel together, and the clients that wait for them."""
 
-    __slots__ = ("items", "size_bytes", "waiters")
+    __slots__ = ("items", "operations", "size_bytes", "waiters")
 
     def __init__(self) -> None:
         self.items: list[codec.RawBatchItem | codec.RawActorItem] = []
         self.waiters: list[tuple[int, Reply]] = []
-        self.size_bytes = 0
+        self.size_bytes = self.operations = 0
 
 
 class Batcher:
@@ -120,9 +134,11 @@ class Batcher:
         """The number of entries that are proposed but not answered."""
         return self._in_flight
 
-    def submit(self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS) -> None:
+    def submit(
+        self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS, operations: int = 1
+    ) -> None:
         """Take a write that was checked before. `actor` is who sent it (`state/access.py`), and `caller` is whose line
-        it joins (`kvstore/shares.py`). O(1)."""
+        it joins (`kvstore/shares.py`). `operations` is from `operations_in`. O(1)."""
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return
@@ -135,7 +151,9 @@ class Batcher:
         if line is None:
             line = self._lines[caller] = deque([_Entry()])
         entry = line[-1]
-        if entry.items and (entry.size_bytes + size > ENTRY_BYTES_MAX or len(entry.items) >= ENTRY_REQUESTS_MAX):
+        if entry.items and (
+            entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
+        ):
             line.append(entry := _Entry())
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
         if actor:
@@ -144,6 +162,7 @@ class Batcher:
             entry.items.append(codec.RawBatchItem(session, seq, acked_below, request))
         entry.waiters.append((write.id, reply))
         entry.size_bytes += size
+        entry.operations += operations
         self._waiting_requests += 1
         self._waiting_bytes += size
         if not self._turn_due and self._in_flight < IN_FLIGHT_MAX:
@@ -206,12 +225,12 @@ class Batcher:
         for caller in callers:
             line = self._lines[caller]
             part = line[0]
-            size_bytes, count = entry.size_bytes + part.size_bytes, len(entry.items) + len(part.items)
-            if taken and (size_bytes > ENTRY_BYTES_MAX or count > ENTRY_REQUESTS_MAX):
+            size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
+            if taken and (size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX):
                 continue
             entry.items += part.items
             entry.waiters += part.waiters
-            entry.size_bytes = size_bytes
+            entry.size_bytes, entry.operations = size_bytes, operations
             taken.append(caller)
             line.popleft()
             if not line:

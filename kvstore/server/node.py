@@ -44,7 +44,7 @@ from kvstore.raft.storage_failure import StorageFailure, check_room
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.admission import Admission, ended
-from kvstore.server.batcher import Batcher
+from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.certificate import NodeCertificate
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
@@ -409,7 +409,7 @@ class ServerNode:
             reply(self._failure(frame.id, error))
             return
         if self._access.caller(actor) == ADMINS:
-            self._batcher.submit(frame, reply, actor)
+            self._batcher.submit(frame, reply, actor, ADMINS, operations_in(mutation))
         else:
             self._screening.submit(frame, mutation, reply, actor)
 

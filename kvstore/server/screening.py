@@ -23,7 +23,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
-from kvstore.server.batcher import Batcher
+from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.replies import Reply, holding, share_used
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine
@@ -74,12 +74,12 @@ class Screening:
             return
         reply = holding(self._usage, caller, size_bytes, reply)
         if machine.refusal_of_write(mutation, actor) is None:
-            self._pass_on(write, reply, actor)
+            self._pass_on(write, mutation, reply, actor)
         else:
             self._doubted.append((write, reply, actor))
             self._barrier()
 
-    def _pass_on(self, write: codec.Write, reply: Reply, actor: int) -> None:
+    def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         access = self._machine().access
         rights = access.rights(actor)
         if rights is not None and not rights.puts:
@@ -90,7 +90,7 @@ class Screening:
                 reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
                 return
             self._paid_until[rights.number] = until
-        self._batcher.submit(write, reply, actor, access.caller(actor))
+        self._batcher.submit(write, reply, actor, access.caller(actor), operations_in(mutation))
 
     def _barrier(self) -> None:
         if self._barrier_under_way or not self._doubted:
@@ -116,9 +116,9 @@ class Screening:
             self._barrier()
 
     def _judge(self, write: codec.Write, reply: Reply, actor: int) -> None:
-        machine = self._machine()
-        refused = machine.refusal_of_write(codec.decode_mutation(write.request), actor)
+        machine, mutation = self._machine(), codec.decode_mutation(write.request)
+        refused = machine.refusal_of_write(mutation, actor)
         if refused is None:
-            self._pass_on(write, reply, actor)
+            self._pass_on(write, mutation, reply, actor)
         else:
             reply(codec.Answer(write.id, Raw(machine.kept_answer(write, actor) or refused)))

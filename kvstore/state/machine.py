@@ -673,6 +673,9 @@ class Machine:
         self._storage.flush()
         return index
 
+    def is_compacting(self) -> bool:
+        return self._storage.is_compacting()
+
     def checkpoint(self, path: str) -> Checkpoint:
         """Flush, then write a consistent and durable copy into the new directory `path`. Returns its position.
 

@@ -78,6 +78,9 @@ class Storage(Protocol):
     def reclaim(self, needed_bytes: int, /) -> None:
         """Give disk space back soon, if the storage takes much more than its content of about `needed_bytes`."""
 
+    def is_compacting(self) -> bool:
+        """Return whether files are being rewritten in the background. Cheap enough to ask for every write."""
+
     def flush(self) -> None:
         """Make all batches so far durable. Raises `StorageFailed`."""
 
@@ -114,9 +117,14 @@ _OPEN_FILES_MAX = 512
 # asks the filters of more files; a measurement showed no difference. Writes are slowed down from 20 files on.
 _FLUSHED_FILES_MERGED = 8
 # Flushes and merges write to the disk a little at a time, because the log is on the same disk and every answer waits
-# for it. Their rate has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
-# replicas waited for over a second at the same entry.
+# for it.
 _BYTES_PER_SYNC = 1024 * 1024
+# They begin at a twentieth of this rate, so that they take only a part of the disk and of a core. While the limit holds
+# them back, RocksDB raises it by 5 % after every 100 periods: it doubles in three seconds. A fixed limit does not do.
+# With one of 128 MiB a second, and 40 MiB a second of large values, all replicas waited for over a second.
+_BACKGROUND_BYTES_PER_S_MAX, _BACKGROUND_PERIOD_US = 1024 * 1024 * 1024, 2000
+# RocksDB's default: a merge goes before a waiting flush in one period of ten.
+_BACKGROUND_FAIRNESS = 10
 # One step of a compaction needs this much free space at most, and other compactions wait for it.
 _COMPACTION_BYTES_MAX = 512 * 1024 * 1024
 
@@ -172,6 +180,9 @@ def _options(open_files_max: int) -> Options:
     options.set_max_background_jobs(2)
     options.set_max_compaction_bytes(_COMPACTION_BYTES_MAX)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
+    options.set_auto_tuned_ratelimiter(_BACKGROUND_BYTES_PER_S_MAX, _BACKGROUND_PERIOD_US, _BACKGROUND_FAIRNESS)
+    # Otherwise the last scan that has used old files and memtables removes them, on the loop.
+    options.set_avoid_unnecessary_blocking_io(True)
     # Merging uses only idle processor time. Before, all nodes merged at the same log entry. With more nodes than cores,
     # every write waited for a second or more. (This applies to all RocksDB databases of the process.)
     Env().lower_thread_pool_cpu_priority()
@@ -553,6 +564,9 @@ class RocksStorage:
         allowed_bytes = needed_bytes * _DISK_PER_NEEDED_BYTE_MAX + _WASTE_BYTES_MIN
         if self._compactor.size_bytes(b"", _AFTER_ALL_KEYS) > allowed_bytes:
             self._compactor.owe("space", b"", _AFTER_ALL_KEYS, math.inf)
+
+    def is_compacting(self) -> bool:
+        return self._compactor.is_running()
 
     def flush(self) -> None:
         try:

@@ -20,6 +20,8 @@ from msgspec import Struct
 DEBT_BYTES_MIN = 1024 * 1024
 # The time between two checks of the debts. Deletions come in bursts, and one compaction should take a whole burst.
 PAUSE_S = 5.0
+# How often RocksDB is asked whether it compacts. The question takes its lock, which a background thread may hold.
+_ASK_EVERY_S = 0.05
 
 
 class _Debt(Struct):
@@ -39,6 +41,16 @@ class Compactor:
         self._lock = threading.RLock()
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
+        self._is_running, self._ask_at = False, 0.0
+
+    def is_running(self) -> bool:
+        """Return whether RocksDB flushes or compacts, for a debt or by itself. The answer may be `_ASK_EVERY_S` old."""
+        now = time.monotonic()
+        if now >= self._ask_at:
+            self._ask_at = now + _ASK_EVERY_S
+            count = self._db.property_int_value
+            self._is_running = bool(count("rocksdb.num-running-compactions") or count("rocksdb.num-running-flushes"))
+        return self._is_running
 
     def owe(self, cause: str, first: bytes, last: bytes, work_bytes: float) -> None:
         """Add work that was lost between two keys to the debt of a cause."""

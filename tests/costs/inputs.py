@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
-from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_REQUESTS_MAX
+from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 
 T = TypeVar("T")
 Command = tuple[bytes, ...]
@@ -129,7 +129,7 @@ def make(name: str, genes: Sequence[int], scale: float) -> Input:
     one = (lambda: _commands(name, choose)) if name in SYNTAX else (lambda: NATIVE[name](choose))
     request = one()
     room = int(ENTRY_BYTES_MAX * scale) // (len(codec.encode_request(request)) + 32)
-    return Input([request] * max(1, min(copies, room, ENTRY_REQUESTS_MAX)), is_narrow, events)
+    return Input([request] * max(1, min(copies, room, ENTRY_OPERATIONS_MAX)), is_narrow, events)
 
 
 # --- Redis ------------------------------------------------------------------------------------------------------------

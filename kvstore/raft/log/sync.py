@@ -1,8 +1,12 @@
-"""Syncs the log: on the loop while the disk is fast, in a thread while it is slow.
+"""Syncs the log: on the loop if the sync will probably be fast, otherwise in a thread.
 
 On a good disk, a sync on the loop takes 0.1 to 0.3 ms. A thread beside a busy loop adds as much again, or ten times
 that. But on a slow disk a sync may take 50 ms, and on the loop it would delay heartbeats and reads. So after slow
 syncs, the next ones run in a thread, until they are fast again.
+
+Even a good disk is slow while it has other work, and the first slow sync would hold the loop. So a sync also runs in a
+thread while the node flushes, compacts, or sends or receives a snapshot, and if it has more to do than to overwrite a
+few blocks (`Wal.is_sync_costly`).
 
 Only the time that the disk needs counts. On a busy machine, most long syncs have waited for a processor, and a thread
 would wait for it as well. Asking the system for that waiting time costs some 20 µs, a tenth of a fast sync. So it is
@@ -28,9 +32,23 @@ SLOWNESS_MAX = 3 * SLOW_WEIGHT
 
 
 class LogSync:
-    """The syncs of one log. After a sync in a thread, `synced()` or `failed(error)` is called on the loop."""
+    """The syncs of one log. After a sync in a thread, `synced()` or `failed(error)` is called on the loop.
 
-    __slots__ = ("_done", "_env", "_failed", "_running", "_slowness", "_synced", "_threaded", "_times", "_wal")
+    `is_disk_busy()` returns whether the node uses the disk for other work now.
+    """
+
+    __slots__ = (
+        "_done",
+        "_env",
+        "_failed",
+        "_is_disk_busy",
+        "_running",
+        "_slowness",
+        "_synced",
+        "_threaded",
+        "_times",
+        "_wal",
+    )
 
     def __init__(
         self,
@@ -39,12 +57,14 @@ class LogSync:
         synced: Callable[[], None],
         failed: Callable[[BaseException], None],
         times: Meter,
+        is_disk_busy: Callable[[], bool],
     ) -> None:
         self._env = env
         self._wal = wal
         self._synced = synced
         self._failed = failed
         self._times = times
+        self._is_disk_busy = is_disk_busy
         self._threaded = False
         self._running = False
         self._slowness = 0
@@ -55,7 +75,7 @@ class LogSync:
         wal = self._wal
         if self._running or wal.position == wal.synced_position:
             return
-        if self._threaded:
+        if self._threaded or wal.is_sync_costly or self._is_disk_busy():
             self._start()
             return
         self._judge(*self._timed(wal.sync))

@@ -63,6 +63,7 @@ MEMORY_BYTES_MAX = 256 * 1024 * 1024
 LOADED_AT_ONCE_MAX = 2048
 # More than the header of a segment, which has two names and six numbers.
 _HEADER_BYTES_MAX = 4096
+_MEMBERS = bytes([EntryKind.MEMBERS])
 _SUFFIX = ".wal"
 _TEMPORARY = "next.tmp"
 # Zeroes are written up to the next multiple of this. If each sync writes 10 KiB, only one sync in 25 makes the file
@@ -122,6 +123,7 @@ class Wal:
         self.entries: list[
             tuple[bytes, int, int]
         ] = []  # (payload, index, term), without gaps; always the same list object
+        self.member_entries: list[tuple[bytes, int, int]] = []  # those of the kind MEMBERS, found without a search
         self._positions: list[int] = []  # the position of each entry's record
         self._loaded_from = 0  # the DATA payloads of entries below this index are only on the disk
         self.size_bytes = 0
@@ -139,6 +141,7 @@ class Wal:
         self._segments: list[_Segment] = []  # oldest first; the last one is written to
         self._in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
         self._obsolete: list[str] = []  # paths to remove once the KEEP record in the buffer is durable
+        self._is_removing = False  # a thread removes segments
         self._file: File | None = None  # None once closed
         self._end_offset = 0
         self._body_start = 0  # the offset of the first record in the last segment
@@ -224,6 +227,8 @@ class Wal:
         assert index == entries[-1][1] + 1 if entries else index > 0, (index, self.last_index)
         self._positions.append(self.position)
         entries.append((payload, index, term))
+        if payload[:1] == _MEMBERS:
+            self.member_entries.append(entries[-1])
         self.size_bytes += len(payload)
         self._write(RecordKind.ENTRY, index, term, payload)
 
@@ -272,6 +277,7 @@ class Wal:
             count += 1
         del entries[:count], self._positions[:count]
         self.size_bytes = left
+        self.member_entries = [entry for entry in self.member_entries if entry[1] >= entries[0][1]]
         segments, needed = self._segments, self._positions[0]
         obsolete = 0
         while obsolete + 1 < len(segments) and segments[obsolete + 1].start_position <= needed:
@@ -286,6 +292,7 @@ class Wal:
         self.size_bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
         del self.entries[keep:], self._positions[keep:]
         last = self.last_index
+        self.member_entries = [entry for entry in self.member_entries if entry[1] <= last]
         self._loaded_from = min(self._loaded_from, last + 1)
         self.durable_index = min(self.durable_index, last)
         self._covered_index = min(self._covered_index, last)
@@ -302,6 +309,12 @@ class Wal:
             buffer.append(payload)
 
     # --- sync ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_sync_costly(self) -> bool:
+        """Whether the next sync has to wait for the file system's own records: it begins a segment or writes zeroes
+        ahead, as each large batch does, or old segments are being removed."""
+        return self._is_removing or self._end_offset + self.position - self._batch_start > self._zeroed_until
 
     def sync(self) -> None:
         """Make all changes so far durable, on the loop. Raises OSError; after that, every call does."""
@@ -352,6 +365,7 @@ class Wal:
         self.synced_position = batch.end_position
         self.durable_index = self._covered_index
         if batch.obsolete:
+            self._is_removing = True
             self._in_thread(lambda: self._remove(batch.obsolete))
 
     def _remove(self, paths: list[str]) -> None:
@@ -362,6 +376,8 @@ class Wal:
         except OSError as error:
             self.failed = error
             raise
+        finally:
+            self._is_removing = False
 
     def close(self) -> None:
         """Make everything durable, write a MARK record that proves it, and close the files. Raises OSError.
@@ -579,6 +595,8 @@ class Wal:
             if index != self.last_index + 1 if self.entries else index < 1:
                 return False
             self.entries.append((payload, index, term))
+            if payload[:1] == _MEMBERS:
+                self.member_entries.append(self.entries[-1])
             self._positions.append(record.position)
             self.size_bytes += len(payload)
         elif kind == RecordKind.TERM:

@@ -40,7 +40,7 @@ from kvstore.system.env import Environment, File, Log
 # If the disk is slower than the network, the sender must wait. Otherwise this process would need more and more memory.
 WAITING_BYTES_MAX = 4 * 1024 * 1024
 # Sync this often while receiving. If a gigabyte were synced at the end, logs on the same disk would wait for seconds.
-SYNC_BYTES = 8 * 1024 * 1024
+SYNC_BYTES = 2 * 1024 * 1024
 # The sender tries to come back for about 20 s. After that, nobody needs the bytes that have arrived.
 KEPT_S = 60.0
 # A node cannot install while it flushes or syncs in a thread. Asking the node again is cheap; sending the snapshot
@@ -172,6 +172,11 @@ class SnapshotReceiver:
     async def finish(self) -> None:
         """Wait until no thread works here any more. Call `stop` first."""
         await self._worker.finish()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a snapshot is arriving, or files are being removed after one."""
+        return self._partial is not None or self._worker.is_busy
 
     @property
     def progress(self) -> tuple[int, int]:

@@ -98,6 +98,11 @@ class Snapshots:
         """Whether a thread may be using the state machine now."""
         return self._worker.is_busy
 
+    @property
+    def is_active(self) -> bool:
+        """Whether a snapshot is being written, sent, received or removed."""
+        return bool(self._recipients) or self._worker.is_busy or self._receiver.is_active
+
     def offer_to(self, peer: str) -> Offer | None:
         """Return the snapshot that is on its way to a peer; None if there is none, or it is still being written."""
         recipient = self._recipients.get(peer)

@@ -85,6 +85,9 @@ class PayloadList:
     def flush_due(self, share: float = 1.0) -> bool:
         return self._image.index - max(self.flushed_at, default=0) >= share * self.flush_every
 
+    def is_compacting(self) -> bool:
+        return False
+
     def flush(self) -> int:
         self.flushed_at.append(self._image.index)
         self._write(self._path)

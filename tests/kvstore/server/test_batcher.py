@@ -10,7 +10,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.server import batcher as batcher_module
 from kvstore.server.admin_keys import AdminKeys
-from kvstore.server.batcher import Batcher
+from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.log_clock import LogClock
 from kvstore.server.maintenance import Maintenance
 from tests.kvstore.server.fakes import (
@@ -137,10 +137,19 @@ def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
 
 def test_an_entry_holds_a_bounded_number_of_requests() -> None:
     setup = Setup()
-    count = batcher_module.ENTRY_REQUESTS_MAX + 3
+    count = batcher_module.ENTRY_OPERATIONS_MAX + 3
     setup.submit(*range(1, count + 1))
     setup.world.turn()
-    assert setup.sizes() == [batcher_module.ENTRY_REQUESTS_MAX, 3]
+    assert setup.sizes() == [batcher_module.ENTRY_OPERATIONS_MAX, 3]
+
+
+def test_a_transaction_takes_as_much_of_an_entry_as_its_operations() -> None:
+    setup = Setup()
+    third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
+    for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
+        setup.batcher.submit(put(request_id), setup.answers, caller=caller, operations=operations_in(third))
+    setup.world.turn()
+    assert setup.sizes() == [2, 2, 1]
 
 
 def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:

@@ -36,7 +36,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.storage_failure import StorageFailure
 from kvstore.redis import table as redis_table
-from kvstore.server import identity
+from kvstore.server import batcher, identity
 from kvstore.server import watch as watch_hub
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
@@ -131,8 +131,10 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (raft_node, "Wal", SmallWal),
         (identity, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
+        (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
         (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),
         (state_machine, "FLUSH_REQUESTS", chance.choice([10, 40, 120, 2000])),
+        (batcher, "ENTRY_OPERATIONS_MAX", chance.choice([4, 512, 512])),
         # Frames with an event or two, and small windows that are soon used up, so that watches fall behind.
         (watch_hub, "FRAME_BYTES", chance.choice([40, 200, 65536])),
         (watch_hub, "SLICE_CHANGES", chance.choice([1, 10, 512])),

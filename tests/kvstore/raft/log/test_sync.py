@@ -33,11 +33,12 @@ class Bench:
         self.files = FaultyFiles()
         self.threads: list[Callable[[], None]] = []
         self.synced = 0
+        self.is_disk_busy = False
         self.errors: list[BaseException] = []
         network = FakeNetwork(VirtualTime())
         self.wal = Wal.open(self.files, "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
         env = Environment(self, random.Random(1), self, network.host("a"), self.files)
-        self.sync = LogSync(env, self.wal, self._synced, self.errors.append, Meter())
+        self.sync = LogSync(env, self.wal, self._synced, self.errors.append, Meter(), lambda: self.is_disk_busy)
         real_sync = FaultyFile.sync
 
         def slow_sync(file: FaultyFile) -> None:
@@ -102,6 +103,28 @@ def test_a_fast_disk_is_synced_inline(bench: Bench) -> None:
         bench.sync.run()
         assert bench.wal.durable_index == bench.wal.last_index
     assert bench.threads == []
+
+
+def test_no_sync_runs_on_the_loop_while_the_disk_has_other_work(bench: Bench) -> None:
+    bench.is_disk_busy = True
+    bench.append()
+    bench.sync.run()
+    assert bench.wal.durable_index == 0
+    bench.finish_thread()
+    bench.is_disk_busy = False
+    bench.append()
+    bench.sync.run()
+    assert bench.wal.durable_index == 2
+
+
+def test_a_new_segment_is_written_in_a_thread(bench: Bench) -> None:
+    bench.append()
+    bench.sync.run()
+    bench.wal.append(bytes(SEGMENT_BYTES), 2, 1)
+    bench.sync.run()
+    assert len(bench.files.list_dir("/wal")) == 1
+    bench.finish_thread()
+    assert len(bench.files.list_dir("/wal")) == 2
 
 
 def test_only_several_slow_syncs_in_a_short_time_lead_to_a_thread(bench: Bench) -> None:

@@ -51,6 +51,9 @@ class FileMachine:
     def flush_due(self, share: float = 1.0) -> bool:
         return False
 
+    def is_compacting(self) -> bool:
+        return False
+
     def flush(self) -> int:
         return self.applied_index
 
