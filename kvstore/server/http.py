@@ -30,6 +30,7 @@ from kvstore.server.identity import is_loopback
 from kvstore.server.metrics import Observed, registry_of
 from kvstore.server.quota import QUOTA
 from kvstore.system.env import Environment, Listener, Log, Timer, listen
+from kvstore.system.pauses import LoopPauses
 from kvstore.system.rate_limited_log import RateLimitedLog
 
 # Scrapers come back within a minute, or open a new connection.
@@ -56,7 +57,8 @@ class HttpListener:
         self._env = env
         self._log = RateLimitedLog(log, env.clock)
         self._node = node
-        self._registry = registry_of(node)
+        self._pauses = LoopPauses(env.clock, env.scheduler)
+        self._registry = registry_of(node, self._pauses)
         self._socket: Listener | None = None
         self._server: web.Server | None = None
         self._connections: dict[_Connection, None] = {}  # the one that has been idle for longest comes first
@@ -72,6 +74,7 @@ class HttpListener:
             None if is_loopback(address) else _NEEDS_TLS,
             lambda: self._most,
         )
+        self._pauses.start()
 
     @property
     def address(self) -> str:
@@ -79,6 +82,7 @@ class HttpListener:
         return self._socket.address
 
     async def stop(self) -> None:
+        self._pauses.stop()
         if self._socket is not None:
             self._socket.close()
         if self._server is not None:

@@ -13,6 +13,7 @@ from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
 from kvstore.server.native import NativeStats
 from kvstore.server.quota import QUOTA
 from kvstore.system.meters import BOUNDS_S, Meter
+from kvstore.system.pauses import LoopPauses
 
 
 class Observed(Protocol):
@@ -52,8 +53,9 @@ _TIMES = {
 class NodeCollector:
     """Collects the metrics of one node. Each node has a registry of its own."""
 
-    def __init__(self, node: Observed) -> None:
+    def __init__(self, node: Observed, pauses: LoopPauses) -> None:
         self._node = node
+        self._pauses = pauses
 
     def collect(self) -> Iterator[Any]:
         node = self._node
@@ -89,6 +91,10 @@ class NodeCollector:
         yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
         for name, meter in node.times().items():
             yield _histogram(f"kvstore_{name}_seconds", _TIMES[name], meter)
+        yield _histogram("kvstore_loop_pause_seconds", "Pauses of the loop, from 10 ms on.", self._pauses.lengths)
+        paused = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
+        yield _labelled("kvstore_loop_paused_seconds", "Time in these pauses, by cause.", ("cause",), paused,
+                        CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_waiting", "Requests or entries that wait, by queue.", ("queue",),
                         [((queue,), depth) for queue, depth in node.queues().items()])  # fmt: skip
         watches, lagging = node.watchers()
@@ -131,9 +137,9 @@ def _listener(stats: NativeStats) -> Iterator[Any]:
                     [((reason,), count) for reason, count in stats.junk], CounterMetricFamily)  # fmt: skip
 
 
-def registry_of(node: Observed) -> CollectorRegistry:
+def registry_of(node: Observed, pauses: LoopPauses) -> CollectorRegistry:
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(NodeCollector(node))
+    registry.register(NodeCollector(node, pauses))
     return registry
 
 

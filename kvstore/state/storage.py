@@ -6,7 +6,7 @@ Every storage keeps these rules, and a property test checks them:
 - Nothing is durable before `flush` returns. After a crash, the storage has some number of whole batches: all up to the
   last flush, and perhaps later ones. (It has no write-ahead log, because the Raft log is one.)
 - A scan sees the storage as it was when the scan began.
-- A scan costs what is there, and not what was deleted.
+- A scan costs what is there, and not what was deleted. If it has to pass many deleted keys once, it may pause.
 - When the disk fails, `StorageFailed` is raised, whatever the library reports.
 
 `RocksStorage` is the real one. Tests have others, which can lose power. None of them knows what the bytes mean.
@@ -24,7 +24,6 @@ from rocksdict import (
     BlockBasedOptions,
     BottommostLevelCompaction,
     Cache,
-    Checkpoint,
     CompactOptions,
     DataBlockIndexType,
     DbClosedError,
@@ -39,6 +38,8 @@ from rocksdict import (
 
 from kvstore.protocol.errors import StartupError
 from kvstore.state.gaps import Gaps
+from kvstore.state.tombstones import Marks, RecentDeletions
+from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
 from kvstore.system.shortage import errno_in
 from kvstore.work import pace
@@ -125,6 +126,8 @@ _BYTES_PER_SYNC = 1024 * 1024
 _BACKGROUND_BYTES_PER_S_MAX, _BACKGROUND_PERIOD_US = 1024 * 1024 * 1024, 2000
 # RocksDB's default: a merge goes before a waiting flush in one period of ten.
 _BACKGROUND_FAIRNESS = 10
+# The manifest grows with each flush. To open a checkpoint reads all of it, and holds the interpreter meanwhile.
+_MANIFEST_BYTES_MAX = 1024 * 1024
 # One step of a compaction needs this much free space at most, and other compactions wait for it.
 _COMPACTION_BYTES_MAX = 512 * 1024 * 1024
 
@@ -136,6 +139,8 @@ _SKIPPED_MAX = 24
 _CHECK_EVERY = 256
 # A write waits for its checks. So it makes at most 16, and each gives up after 2,048 tombstones in a row.
 _CHECKS_MAX, _CHECKED_MAX = 16, 2048
+# A step from one mark to the next (`tombstones.py`). A step over several marks gives up after this many tombstones.
+_MARK_TO_MARK_US, _SKIPPED_PAST_MARKS_MAX = 2500, 256
 # Single keys between gaps are read together, which costs less. With the largest values, they take 32 MiB.
 _READ_AT_ONCE_MAX = 32
 # Keys that are remembered as the last ones before a gap. With the longest keys, they take 16 MiB.
@@ -148,6 +153,7 @@ _DISK_PER_NEEDED_BYTE_MAX = 4 / 3
 _WASTE_BYTES_MIN = 16 * 1024 * 1024
 # Copying a batch of this size takes about 1 ms.
 _PACKED_AT_ONCE, _PACKED_BYTES_AT_ONCE = 2048, 1024 * 1024
+# The marks are stored under this prefix. No caller uses such keys.
 _AFTER_ALL_KEYS = b"\xff" * 8
 
 Pair = tuple[bytes, bytes]
@@ -187,10 +193,32 @@ def _options(open_files_max: int) -> Options:
     # every write waited for a second or more. (This applies to all RocksDB databases of the process.)
     Env().lower_thread_pool_cpu_priority()
     options.set_max_open_files(open_files_max)
+    options.set_max_manifest_file_size(_MANIFEST_BYTES_MAX)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(4 * 1024 * 1024)
     options.set_stats_dump_period_sec(0)
     return options
+
+
+def _open_to_read(path: str, open_files_max: int) -> Any:
+    """Open a database to read. That holds the interpreter, so tables are opened only when they are needed."""
+    options = Options(raw_mode=True)
+    options.set_max_open_files(open_files_max)
+    options.set_skip_stats_update_on_db_open(True)
+    return Rdict(path, options, {"default": options}, access_type=AccessType.read_only())
+
+
+def _tables_of(path: str) -> set[str]:
+    try:
+        db = _open_to_read(path, _OPEN_FILES_MAX)
+    except Exception as error:
+        if "No such file" in str(error):
+            raise Incomplete(str(error)) from error
+        raise
+    try:
+        return {file["name"].lstrip("/") for file in db.live_files()}
+    finally:
+        db.close()
 
 
 def _compact_options() -> CompactOptions:
@@ -261,13 +289,17 @@ class _RocksBatch:
 
 
 class _Moment:
-    """The time between two writes. If scans outlast it, the write gives them a `cursor` on the storage as it was."""
+    """The time between two writes. If scans outlast it, the write gives them two cursors on the storage as it was.
 
-    __slots__ = ("cursor", "scans")
+    `near` gives up after `_CHECKED_MAX` tombstones, and `far` never. `deletions` is `RecentDeletions.writes` as it was.
+    """
+
+    __slots__ = ("deletions", "far", "near", "scans")
 
     def __init__(self) -> None:
-        self.scans = 0
-        self.cursor: Any = None
+        self.scans = self.deletions = 0
+        self.near: Any = None
+        self.far: Any = None
 
 
 class RocksStorage:
@@ -276,8 +308,9 @@ class RocksStorage:
     RocksDB deletes a key by writing a tombstone, and its iterators walk over each tombstone until a compaction removes
     it. On a busy machine that may be late. So scans here pass only a few tombstones in one step. Where there are more,
     the range up to the next key is noted as a gap (`gaps.py`), and later scans jump over it. The gaps describe the
-    present, so a scan that has outlasted a write neither uses nor notes them. A single key between two gaps is read by
-    its key, which costs less than a seek in every file.
+    present, so a scan that has outlasted a write uses them only together with what was deleted since. A single key
+    between two gaps is read by its key, which costs less than a seek in every file. After a restart no gap is known,
+    and the first scan finds it in short steps (`tombstones.py`).
     """
 
     __slots__ = (
@@ -288,8 +321,10 @@ class RocksStorage:
         "_edges",
         "_gaps",
         "_get",
+        "_marks",
         "_moment",
         "_path",
+        "_recent",
         "_splits",
         "_write_options",
         "_writer",
@@ -300,7 +335,7 @@ class RocksStorage:
     def __init__(self, path: str, read_only: bool = False, *, open_files_max: int = _OPEN_FILES_MAX) -> None:
         try:
             if read_only:
-                self._db = Rdict(path, Options(raw_mode=True), access_type=AccessType.read_only())
+                self._db = _open_to_read(path, open_files_max)
             else:
                 options = _options(open_files_max)
                 # Without the family's name, rocksdict would open an existing database with the options that RocksDB has
@@ -328,8 +363,10 @@ class RocksStorage:
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property in truth
         self._gaps = Gaps()
         self._edges: set[bytes] = set()  # a step from these keys gave up. The next time, a scan jumps without trying
-        self._moment = _Moment()
+        self._moment, self._recent = _Moment(), RecentDeletions()
         self._deleted = self._splits = 0
+        stored = () if read_only else self._db.items(from_key=_AFTER_ALL_KEYS)
+        self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored)
         self._compactor = Compactor(self._db, _compact_options())
         for file in [] if read_only else self._db.live_files():
             if file["num_deletions"]:
@@ -408,20 +445,26 @@ class RocksStorage:
             if jumps:
                 self._compactor.owe("scans", begin, position, jumps * _JUMP_WORK)
 
-    def _scan_down(self, begin: bytes, position: bytes) -> Iterator[Pair]:
+    def _scan_down(self, begin: bytes, end: bytes) -> Iterator[Pair]:
         # rocksdict 0.3 ignores a lower bound, and an iterator that goes down looks one key ahead. So it would walk over
         # what was deleted below the range. To prevent that, read the two lowest pairs upwards, and stop above them.
-        lowest = list(islice(self._scan_up(begin, position), 2))
-        if len(lowest) == 2:
-            yield from self._scan_down_to(lowest[1][0], position)
-        yield from reversed(lowest)
-
-    def _scan_down_to(self, floor: bytes, end: bytes) -> Iterator[Pair]:
-        """Yield the pairs below `end` and above `floor`, which is a key that exists."""
-        moment, edges, position, jumps = self._moment, self._edges, end, 0
+        moment = self._moment
         moment.scans += 1
         try:
-            cursor = self._cursor(position, _SKIPPED_MAX)
+            cursor = self._cursor(end, _SKIPPED_MAX)  # before the first pause
+            lowest = list(islice(self._scan_up(begin, end), 2))
+            if len(lowest) == 2:
+                yield from self._scan_down_to(moment, cursor, lowest[1][0], end)
+        except DbClosedError as error:
+            raise _failed("scanning", error) from error
+        finally:
+            moment.scans -= 1
+        yield from reversed(lowest)
+
+    def _scan_down_to(self, moment: _Moment, cursor: Any, floor: bytes, end: bytes) -> Iterator[Pair]:
+        """Yield the pairs below `end` and above `floor`, which is a key that exists."""
+        edges, position, jumps = self._edges, end, 0
+        try:
             key_of, value_of, step = cursor.key, cursor.value, cursor.prev
             while True:
                 if moment is self._moment:
@@ -453,7 +496,6 @@ class RocksStorage:
         except Exception as error:
             raise _failed("scanning", error) from error
         finally:
-            moment.scans -= 1
             if jumps:
                 self._compactor.owe("scans", position, end, jumps * _JUMP_WORK)
 
@@ -463,21 +505,71 @@ class RocksStorage:
         self._edges.add(key)
 
     def _search_up(self, moment: _Moment, begin: bytes, end: bytes) -> Pair | None:
-        """Return the first pair in `[begin, end)`, however many tombstones are before it."""
-        if moment is self._moment:
-            pair = self._note_gap(begin, end)
-            self._compactor.owe("scans", begin, end if pair is None else pair[0], _SEARCH_WORK)
-            return pair
-        cursor = moment.cursor
-        cursor.seek(begin)
-        cursor.status()
+        """Return the first pair in `[begin, end)`, however many tombstones are before it. May pause."""
+        cursor = moment.near
+        if cursor is not None:
+            cursor.seek(begin)
+        if cursor is None or (not cursor.valid() and _gave_up(cursor)):
+            pair = self._walk_up(begin, end)
+            reached = end if pair is None else pair[0]
+            self._compactor.owe("scans", begin, reached, _SEARCH_WORK)
+            if moment is self._moment:
+                return pair
+            # Below `reached`, that moment had only the keys that were deleted since.
+            reached = min((low for low, _ in self._recent.within(moment.deletions, begin, reached)), default=reached)
+            if reached >= end:
+                return None
+            cursor = moment.far
+            cursor.seek(reached)
+            cursor.status()
         return (cursor.key(), cursor.value()) if cursor.valid() and cursor.key() < end else None
 
+    def _walk_up(self, position: bytes, end: bytes) -> Pair | None:
+        """Find a pair in `[position, end)` as `_note_gap` does, but from mark to mark. May pause between two steps.
+
+        If the tombstones between marks were compacted, each step passes twice as many marks as the one before.
+        """
+        marks = 1
+        while (position := self._gaps.above(position)[0]) < end:
+            high = self._marks.above(position, marks, end)
+            pair = self._note_gap(position, high, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
+            if pair is not None:
+                return pair
+            if marks == 1 or self._gaps.above(position)[0] >= high:
+                position, marks = high, 2 * marks
+            else:
+                marks = 1
+                pace(_MARK_TO_MARK_US)
+        return None
+
+    def _walk_down(self, floor: bytes, position: bytes) -> bytes:
+        """Do the same as `_walk_up`, downwards. Returns the lowest position from which on no key was found."""
+        marks = 1
+        while True:
+            position = max(floor, self._gaps.below(position)[1])
+            if self._marks.below(position, 1, floor) == floor:
+                return position
+            low = self._marks.below(position, marks, floor)
+            pair = self._note_gap(low, position, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
+            if pair is None and (marks == 1 or self._gaps.above(low)[0] >= position):
+                position, marks = low, 2 * marks
+            elif marks == 1:
+                return position
+            else:
+                marks = 1
+                pace(_MARK_TO_MARK_US)
+
     def _search_down(self, moment: _Moment, floor: bytes, end: bytes) -> Pair:
-        """Return the last pair below `end`, however many tombstones are after it. `floor` is a key below `end`."""
+        """Return the last pair below `end`, however many tombstones are after it. `floor` is a key below `end`. May
+        pause."""
+        if moment.near is not None:
+            _seek_below(moment.near, end)
+            if moment.near.valid() or not _gave_up(moment.near):
+                return moment.near.key(), moment.near.value()
+        reached = self._walk_down(floor + b"\0", end)
         if moment is not self._moment:
-            cursor = moment.cursor
-            _seek_below(cursor, end)
+            cursor, deleted = moment.far, self._recent.within(moment.deletions, reached, end)
+            _seek_below(cursor, max((high for _, high in deleted), default=reached))
             cursor.status()
             return cursor.key(), cursor.value()
         # The iterator must not run into a known gap. So first find a key above that gap, or let the gap grow.
@@ -519,8 +611,13 @@ class RocksStorage:
         gaps, packed = self._gaps, batch.packed()
         try:
             if self._moment.scans:
-                self._moment.cursor = self._cursor(None)
-                self._moment = _Moment()
+                moment, self._moment = self._moment, _Moment()
+                moment.near, moment.far = self._cursor(None, _CHECKED_MAX), self._cursor(None)
+                moment.deletions = self._recent.writes
+            if batch.deleted or batch.ranges:
+                self._recent.add(batch.deleted, batch.ranges)
+                for slot, mark in self._marks.choose(batch.deleted):
+                    packed.put(_AFTER_ALL_KEYS + slot, mark)
             self._writer(packed, self._write_options)
             # The puts come last. If the batch has deleted and then put a key, that key is not in a gap.
             for begin, end in batch.ranges:
@@ -575,9 +672,9 @@ class RocksStorage:
             raise _failed("flushing", error) from error
 
     def checkpoint(self, path: str) -> None:
-        # Right after a flush this takes milliseconds. If RocksDB must flush first, the interpreter waits.
+        self.flush()
         try:
-            Checkpoint(self._db).create_checkpoint(path)
+            copy_database(self._path, path, _tables_of)
         except Exception as error:
             raise _failed(f"writing a checkpoint to {path}", error) from error
 

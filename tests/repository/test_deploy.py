@@ -27,6 +27,7 @@ from kvstore.protocol.model import NodeStatus, PeerStatus
 from kvstore.server.metrics import registry_of
 from kvstore.server.native import NativeStats
 from kvstore.system.meters import Meter
+from kvstore.system.pauses import LoopPauses
 from services.__main__ import main as services
 from services.contracts.events import INBOX_PATH
 from services.shared.events.delivery import delivery_metrics
@@ -34,6 +35,7 @@ from services.shared.web.metrics import Metrics
 from services.shared.web.runner import GRACE_S
 from services.shared.work.metrics import WorkMetrics
 from tests.cluster.harness import free_ports, run_command, until
+from tests.fakes.virtual_time import VirtualTime
 from tests.imports import ROOT
 from tests.patience import PATIENCE_S
 
@@ -380,7 +382,7 @@ def known_metrics() -> dict[str, set[str]]:
     sent.labels("orders", "delivered")
     lag.labels("orders")
     found: dict[str, set[str]] = {"up": set()}
-    for registry in (registry_of(cast(Any, Node())), shop):
+    for registry in (registry_of(cast(Any, Node()), LoopPauses(VirtualTime(), VirtualTime())), shop):
         for family in registry.collect():
             for sample in family.samples:
                 found.setdefault(sample.name, set()).update(sample.labels)

@@ -51,7 +51,7 @@ async def listener() -> AsyncIterator[Listener]:
 
 @pytest.fixture(autouse=True)
 def no_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "registry_of", lambda _node: None)
+    monkeypatch.setattr(http_module, "registry_of", lambda _node, _pauses: None)
     monkeypatch.setattr(http_module, "generate_latest", lambda _registry: bytes(1024 * 1024))
 
 

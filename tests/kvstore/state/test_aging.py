@@ -19,11 +19,12 @@ from typing import Any
 import pytest
 
 from kvstore.protocol.model import Compact, Delete, Put, Range
-from kvstore.state import gaps, storage
+from kvstore.state import gaps, storage, tombstones
 from kvstore.state.deadlines import Deadlines
 from kvstore.state.machine import Machine
 from kvstore.state.storage import RocksStorage
 from kvstore.system import compactor
+from kvstore.work import Slices
 from tests.fakes.storage import MemoryStorage
 from tests.kvstore.state.node import StateNode
 
@@ -145,6 +146,9 @@ def test_gaps_change_no_answer(rocks: RocksStorage, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(storage, "_SKIPPED_MAX", chance.choice([1, 3]))
     monkeypatch.setattr(storage, "_CHECK_EVERY", chance.choice([1, 5, 1000]))
     monkeypatch.setattr(storage, "_CHECKED_MAX", 4)
+    monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 2)
+    monkeypatch.setattr(tombstones, "MARK_EVERY", 4)
+    monkeypatch.setattr(tombstones, "RECENT_MAX", [1000, 10, 1000][seed % 3])
     monkeypatch.setattr(gaps, "KEYS_NOTED_MAX", [0, 1, 100][seed % 3])
     monkeypatch.setattr(gaps, "BYTES_MAX", [1500, 10**6, 1500][seed % 3])
     there: dict[bytes, bytes] = {}
@@ -181,6 +185,53 @@ def test_gaps_change_no_answer(rocks: RocksStorage, monkeypatch: pytest.MonkeyPa
         assert all(rest for _, rest in scans)
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("writes", [False, True])
+def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
+    tmp_path: Path, passed: Callable[[], int], monkeypatch: pytest.MonkeyPatch, reverse: bool, writes: bool
+) -> None:
+    """Writes between the steps delete keys that the scan has not reached. It must still see them."""
+    monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
+    monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 16)
+    monkeypatch.setattr(storage, "_CHECKED_MAX", 64)
+    monkeypatch.setattr(compactor, "PAUSE_S", 600)
+    jobs = [b"q/%05d" % number for number in range(20_000)]
+    left = jobs[6000:7000:400]
+    with closing(RocksStorage(str(tmp_path))) as rocks:
+        write(rocks, put=jobs)
+        write(rocks, delete=set(jobs) - set(left))
+        rocks.flush()
+    with closing(RocksStorage(str(tmp_path))) as rocks:
+        slices, steps = Slices(), list[int]()
+        found = slices.start(lambda: keys_of(rocks, b"q/", reverse))
+        while slices.is_paused:
+            if writes:
+                write(rocks, put=[b"other"], delete=left[1:2] if len(steps) == 3 else [])
+            steps.append(passed())
+            found = slices.resume()
+        assert found == sorted(left, reverse=reverse)
+        assert max(*steps, passed()) < 4000
+
+
+def test_a_checkpoint_is_begun_again_if_a_compaction_takes_its_files(
+    rocks: RocksStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(rocks, put=[b"a", b"b"])
+    rocks.flush()
+    write(rocks, put=[b"c"], delete=[b"b"])
+    listdir = os.listdir
+
+    def compact_first(path: str) -> list[str]:
+        monkeypatch.setattr(os, "listdir", listdir)
+        rocks._compactor._compact(b"", b"\xff")
+        return listdir(path)
+
+    monkeypatch.setattr(os, "listdir", compact_first)
+    rocks.checkpoint(str(tmp_path / "copy"))
+    with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
+        assert keys_of(copy, b"") == [b"a", b"c"]
+
+
 def test_a_scan_over_a_damaged_file_fails_and_does_not_just_end(tmp_path: Path) -> None:
     with closing(RocksStorage(str(tmp_path))) as rocks:
         write(rocks, put=[b"%05d" % number for number in range(2000)])
@@ -205,7 +256,7 @@ def test_tombstones_are_compacted_away(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setattr(compactor, "PAUSE_S", 0.01)
         rocks = RocksStorage(str(tmp_path))
     with closing(rocks):
-        eventually(lambda: not list(tmp_path.glob("*.sst")))
+        eventually(lambda: files_bytes(tmp_path) < 4096)  # only the marks stay
 
 
 def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,74 @@
+"""Copies an open RocksDB database while the loop goes on.
+
+rocksdict's own checkpoint holds the interpreter while it flushes and syncs several files. So even from a thread, it
+stops the loop for as long as the disk needs. Here each call that waits for the disk releases the interpreter.
+
+A database is its manifest, and the tables that the manifest names. The manifest only grows, and every beginning of it
+describes a whole state. Tables never change, and are synced before the manifest names them. So a copy of the manifest,
+with a link to each of these tables, is a database.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Callable
+
+from kvstore.system.env import SystemFiles
+
+# A compaction may remove a table between the copy of the manifest and the link. That happens once in many seconds, and
+# this takes milliseconds.
+_ATTEMPTS_MAX = 5
+_NO_LINKS = frozenset({errno.EXDEV, errno.EPERM, errno.ENOTSUP})
+_TABLE = ".sst"
+
+
+class Incomplete(Exception):  # it says what has happened
+    """The copy lacks a file that its manifest names."""
+
+
+def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) -> None:
+    """Write a durable copy of what is flushed in `source` into the new directory `path`. Raises OSError.
+
+    `tables_of(path)` opens the copy to read, and returns the names of the tables in its manifest. It may raise
+    `Incomplete`.
+    """
+    files = SystemFiles()
+    for attempt in range(1, _ATTEMPTS_MAX + 1):
+        os.mkdir(path, 0o700)
+        try:
+            _copy(files, source, path, tables_of)
+        except BaseException as error:
+            files.remove_tree(path)
+            if not isinstance(error, (FileNotFoundError, Incomplete)):
+                raise
+            if attempt == _ATTEMPTS_MAX:
+                raise OSError(errno.EIO, f"a file of {source} was missing in {attempt} attempts: {error}") from error
+        else:
+            files.sync_dir(path)
+            files.sync_dir(os.path.dirname(path))
+            return
+
+
+def _copy(files: SystemFiles, source: str, path: str, tables_of: Callable[[str], set[str]]) -> None:
+    current = files.read(f"{source}/CURRENT")
+    manifest = current.decode().strip()
+    files.replace(f"{path}/CURRENT", current)
+    files.replace(f"{path}/{manifest}", files.read(f"{source}/{manifest}"))
+    linked = {name for name in os.listdir(source) if name.endswith(_TABLE)}
+    for name in linked:
+        try:
+            os.link(f"{source}/{name}", f"{path}/{name}")
+        except OSError as error:
+            if error.errno not in _NO_LINKS:
+                raise
+            with open(f"{source}/{name}", "rb") as table, open(f"{path}/{name}", "xb") as copy:
+                shutil.copyfileobj(table, copy)
+                copy.flush()
+                os.fsync(copy.fileno())
+    needed = tables_of(path)
+    if not needed <= linked:
+        raise Incomplete(", ".join(sorted(needed - linked)))
+    for name in linked - needed:  # these are newer than the manifest, and may still be growing
+        os.remove(f"{path}/{name}")

@@ -1,0 +1,38 @@
+"""The pauses of a loop are counted by their cause."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.system.pauses import TICK_S, LoopPauses
+from tests.fakes.virtual_time import VirtualTime
+
+
+class Thread(VirtualTime):
+    late_s = computed_s = waited_s = 0.0
+
+    def monotonic(self) -> float:
+        return self.now_s + self.late_s
+
+    def processor_wait_s(self) -> float:
+        return self.waited_s
+
+
+@pytest.mark.parametrize(
+    ("late_s", "computed_s", "waited_s", "expected"),
+    [
+        (0.1, 0.0, 0.0, [0.1, 0.0, 0.0]),
+        (0.1, 0.03, 0.02, [0.05, 0.03, 0.02]),
+        (0.1, 0.09, 0.03, [0.0, 0.075, 0.025]),  # it was also busy before the timer was due
+        (0.005, 0.025, 0.0, [0.0, 0.0, 0.0]),
+    ],
+)
+def test_a_pause_is_divided_by_cause(late_s: float, computed_s: float, waited_s: float, expected: list[float]) -> None:
+    thread = Thread()
+    pauses = LoopPauses(thread, thread, lambda: thread.computed_s)
+    pauses.start()
+    thread.advance(10.5 * TICK_S)
+    thread.late_s, thread.computed_s, thread.waited_s = late_s, computed_s, waited_s
+    thread.advance(10 * TICK_S)
+    assert list(pauses.by_cause_s.values()) == pytest.approx(expected)
+    assert sum(pauses.lengths.counts) == any(expected)
