@@ -39,6 +39,9 @@ _LEASES_AT_ONCE = 64
 # another node.
 _ATTEMPTS_MAX = 6
 
+# If a whole backup were synced at its end, the log of a node on the same disk would wait for it.
+_SYNC_BYTES = 4 * 1024 * 1024
+
 # Called as `progress(done, total)`, with bytes of records. It starts at 0 again if the backup starts again.
 Progress = Callable[[int, int], object]
 
@@ -107,11 +110,26 @@ async def back_up_to(
     place = _free_place(path, overwrite)
     with _new_file(place) as opened:
         with encrypting(opened, recipients) if recipients else nullcontext(opened) as stream:
-            made = await back_up(client, stream, version(), progress)
+            made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened))
         opened.flush()
         await asyncio.to_thread(os.fsync, opened.fileno())  # for a large file, the disk may take seconds
     _sync_directory_of(place)
     return made
+
+
+def _syncing(file: BinaryIO) -> InThread:
+    """Return a function that writes records in a thread, and syncs `file` after every `_SYNC_BYTES`."""
+    synced_bytes = 0
+
+    def write(work: Callable[[Sequence[Record]], None], records: Sequence[Record]) -> None:
+        nonlocal synced_bytes
+        work(records)
+        size_bytes = os.fstat(file.fileno()).st_size
+        if abs(size_bytes - synced_bytes) >= _SYNC_BYTES:  # it shrinks if the backup starts again
+            os.fsync(file.fileno())
+            synced_bytes = size_bytes
+
+    return lambda work, records: asyncio.to_thread(write, work, records)
 
 
 async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, recipients: Sequence[str]) -> BackupResult:

@@ -48,6 +48,7 @@ class StateFlush:
 
     __slots__ = (
         "_done",
+        "_drops_more",
         "_env",
         "_failed",
         "_first_share",
@@ -73,15 +74,19 @@ class StateFlush:
         self._lowest_needed = lowest_needed
         self._failed = failed
         self._done: asyncio.Event | None = None
-        self._kept_below = 0  # the index of the last flush, if entries below it are kept for a peer
+        self._kept_below = 0  # the index of the last flush, if entries below it are still to be dropped
+        self._drops_more = False  # the log has dropped only a part of what nobody needs
         self.running = False
         self.is_wanted = False  # set it to get a flush before the usual amount is reached
 
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due. Drop the entries that were kept for peers that no longer need them."""
-        if self._kept_below and self._lowest_needed(self._kept_below) == self._kept_below:
-            self._wal.drop_before(self._kept_below, LOG_TAIL_BYTES)
-            self._kept_below = 0
+        if self._kept_below:
+            needed = self._lowest_needed(self._kept_below)
+            if self._drops_more or needed == self._kept_below:
+                self._drops_more = self._wal.drop_before(needed, LOG_TAIL_BYTES)
+                if needed == self._kept_below and not self._drops_more:
+                    self._kept_below = 0
         if not self.running and (self.is_wanted or machine.flush_due(self._share)):
             self._share = self._first_share if self.is_wanted else 1.0  # all nodes want it at the same entry
             self.is_wanted = False
@@ -96,9 +101,9 @@ class StateFlush:
             self._failed(error)
         else:
             needed = self._lowest_needed(index)
-            self._wal.drop_before(needed, LOG_TAIL_BYTES)
+            self._drops_more = self._wal.drop_before(needed, LOG_TAIL_BYTES)
             self._wal.unload_before(index)
-            self._kept_below = index if needed < index else 0
+            self._kept_below = index if needed < index or self._drops_more else 0
 
     async def finish(self) -> None:
         """Wait until no flush runs. Nobody is told how it ended."""

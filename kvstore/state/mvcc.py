@@ -62,6 +62,8 @@ from kvstore.work import pace, paced, paced_sorted
 CACHE_GENERATION_BYTES = 32 * 1024 * 1024
 # The memory of a cached record without its key and value: two bytes objects and a slot in a dict.
 _CACHE_ENTRY_BYTES = 160
+# To free this many cached records takes about 1 ms. A whole generation would stop all nodes for 15 ms, at one entry.
+_FREED_AT_ONCE = 4096
 # Keys that are read from the storage together. RocksDB works on 32 at a time. All their records are in memory at once:
 # at most about 50 MiB.
 _PREFETCHED_TOGETHER = 32
@@ -221,7 +223,14 @@ class Records:
             yield key[1:], packed
 
     def _next_generation(self) -> None:
-        self._cold, self._hot, self._hot_bytes = self._hot, {}, 0
+        """Begin a new generation. If the old one has many records, only free some, and let the new one grow a bit."""
+        cold = self._cold
+        if len(cold) > _FREED_AT_ONCE and self._hot_bytes < CACHE_GENERATION_BYTES * 9 // 8:
+            for _ in range(_FREED_AT_ONCE):
+                cold.popitem()
+            self._hot_bytes -= _FREED_AT_ONCE * _CACHE_ENTRY_BYTES // 8
+        else:
+            self._cold, self._hot, self._hot_bytes = self._hot, {}, 0
 
     # --- reading the past -------------------------------------------------------------------------------------------
 

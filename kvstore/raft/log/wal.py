@@ -61,6 +61,8 @@ SEGMENT_BYTES = 64 * 1024 * 1024
 MEMORY_BYTES_MAX = 256 * 1024 * 1024
 # To read an entry from the disk takes about 10 us, and the loop waits for it.
 LOADED_AT_ONCE_MAX = 2048
+# To free this many entries takes about 2 ms. After a peer has caught up, there may be millions.
+DROPPED_AT_ONCE_MAX = 8192
 # More than the header of a segment, which has two names and six numbers.
 _HEADER_BYTES_MAX = 4096
 _MEMBERS = bytes([EntryKind.MEMBERS])
@@ -262,15 +264,16 @@ class Wal:
         self.size_bytes = len(RESET_PAYLOAD)
         self._write(RecordKind.RESET, index, term, b"")
 
-    def drop_before(self, index: int, keep_bytes: int) -> None:
+    def drop_before(self, index: int, keep_bytes: int) -> bool:
         """Drop entries below `index`, oldest first, while at least `keep_bytes` of entries remain.
 
-        The last entry always stays. The next sync removes the segments that are no longer needed. Costs O(dropped).
+        The last entry always stays. The next sync removes the segments that are no longer needed. One call drops at
+        most `DROPPED_AT_ONCE_MAX` entries. Returns True if it has dropped so many, and should be called again.
         """
         entries = self.entries
         if not entries:
-            return
-        most = min(index, self.last_index) - entries[0][1]
+            return False
+        most = min(min(index, self.last_index) - entries[0][1], DROPPED_AT_ONCE_MAX)
         count, left = 0, self.size_bytes
         while count < most and left - len(entries[count][0]) >= keep_bytes:
             left -= len(entries[count][0])
@@ -286,6 +289,7 @@ class Wal:
             self._obsolete += [segment.path for segment in segments[:obsolete]]
             del segments[:obsolete]
             self._write(RecordKind.KEEP, segments[0].start_position, 0, b"")
+        return count == DROPPED_AT_ONCE_MAX
 
     def _truncate(self, keep: int) -> None:
         """Keep only the oldest `keep` entries in memory."""
