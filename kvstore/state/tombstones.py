@@ -1,4 +1,4 @@
-"""What a storage remembers of deleted keys, so that a scan can pass very many tombstones in short steps.
+"""Remembers some deleted keys, so that a scan can pass very many tombstones in short steps.
 
 RocksDB cannot pause on its way over tombstones, and does not tell how far it has come if it gives up. So a scan needs
 keys at which it can end a step: `Marks`. Between two steps, others may write. A scan that began earlier must still see

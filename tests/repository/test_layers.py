@@ -26,7 +26,7 @@ KVSTORE = {
     "redis": {"protocol", "work"},
     "state": LOWEST | {"system.checkpoint", "system.compactor", "system.shortage", "redis"},
     "raft": LOWEST | OUTSIDE,
-    "server": LOWEST | OUTSIDE | {"state", "raft", "redis"},
+    "server": LOWEST | OUTSIDE | {"system.pauses", "state", "raft", "redis"},
     "client": LOWEST | {"system"},
     "gateway": LOWEST | {"system", "redis", "client"},
     "embedded": LOWEST | {"system", "state", "raft", "server", "client"},

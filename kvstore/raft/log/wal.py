@@ -268,7 +268,7 @@ class Wal:
         """Drop entries below `index`, oldest first, while at least `keep_bytes` of entries remain.
 
         The last entry always stays. The next sync removes the segments that are no longer needed. One call drops at
-        most `DROPPED_AT_ONCE_MAX` entries. Returns True if it has dropped so many, and should be called again.
+        most `DROPPED_AT_ONCE_MAX` entries. Returns True if it has reached this limit: then call it again.
         """
         entries = self.entries
         if not entries:
