@@ -16,6 +16,7 @@ import shutil
 from collections.abc import Callable
 
 from kvstore.system.env import SystemFiles
+from kvstore.system.private import private
 
 # A compaction may remove a table between the copy of the manifest and the link. That happens once in many seconds, and
 # this takes milliseconds.
@@ -35,8 +36,10 @@ def copy_database(source: str, path: str, tables_of: Callable[[str], set[str]]) 
     `Incomplete`.
     """
     files = SystemFiles()
+    if files.exists(path):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
     for attempt in range(1, _ATTEMPTS_MAX + 1):
-        os.mkdir(path, 0o700)
+        files.make_dirs(path)
         try:
             _copy(files, source, path, tables_of)
         except BaseException as error:
@@ -63,7 +66,7 @@ def _copy(files: SystemFiles, source: str, path: str, tables_of: Callable[[str],
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
-            with open(f"{source}/{name}", "rb") as table, open(f"{path}/{name}", "xb") as copy:
+            with open(f"{source}/{name}", "rb") as table, open(f"{path}/{name}", "xb", opener=private) as copy:
                 shutil.copyfileobj(table, copy)
                 copy.flush()
                 os.fsync(copy.fileno())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.raft import flush
+from kvstore.raft.log import wal
 from kvstore.raft.node import RaftNode
 from tests.fakes.network import run
 from tests.kvstore.raft.cluster import Cluster
@@ -91,3 +93,38 @@ def test_a_disk_that_fails_while_a_node_stops_leaves_nothing_open(monkeypatch: p
     run(follower.stop())
     assert closed == ["machine"]
     assert cluster.has_logged(follower.config.name, "the disk failed while stopping; unacknowledged writes may be lost")
+
+
+def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = three()
+    leader = cluster.elect()
+    cluster.time.advance(2.0)
+    cluster.time.thread_s = 0.1
+
+    def is_threaded() -> bool:
+        answer = cluster.propose(leader, "x")
+        cluster.time.advance(0.0)
+        running = leader._sync.running
+        cluster.wait(answer)
+        return running
+
+    assert not is_threaded()
+    leader._flush.is_wanted = True
+    cluster.until(lambda: leader._flush.running)
+    assert is_threaded()
+    cluster.time.advance(1.0)
+    assert not is_threaded()
+    monkeypatch.setattr(leader.machine, "is_compacting", lambda: True)
+    assert is_threaded()
+
+
+def test_a_long_log_is_dropped_in_parts_without_another_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal, "DROPPED_AT_ONCE_MAX", 4)
+    monkeypatch.setattr(flush, "LOG_TAIL_BYTES", 0)
+    cluster = three()
+    leader = cluster.elect()
+    for number in range(20):
+        cluster.commit(number)
+    leader._flush.is_wanted = True
+    cluster.until(lambda: leader._wal.first_index == leader.machine.applied_index)
+    assert leader._wal.member_entries == []

@@ -5,6 +5,7 @@ Work is counted, and not timed: RocksDB's statistics say how many tombstones and
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import random
@@ -230,6 +231,19 @@ def test_a_checkpoint_is_begun_again_if_a_compaction_takes_its_files(
     rocks.checkpoint(str(tmp_path / "copy"))
     with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
         assert keys_of(copy, b"") == [b"a", b"c"]
+
+
+def test_a_checkpoint_copies_tables_where_there_are_no_links(
+    rocks: RocksStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_old: str, _new: str) -> None:
+        raise OSError(errno.EPERM, "no links")
+
+    monkeypatch.setattr(os, "link", refuse)
+    write(rocks, put=[b"a"])
+    rocks.checkpoint(str(tmp_path / "copy"))
+    with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
+        assert keys_of(copy, b"") == [b"a"]
 
 
 def test_a_scan_over_a_damaged_file_fails_and_does_not_just_end(tmp_path: Path) -> None:

@@ -122,6 +122,7 @@ class Replica(RuleBasedStateMachine):
             (model, "LEASE_KEYS_MAX", 3),
             (mvcc, "_STEPS_MAX", 2),
             (mvcc, "CACHE_GENERATION_BYTES", 500),
+            (mvcc, "_FREED_AT_ONCE", 1),
             (mvcc, "_PREFETCHED_TOGETHER", 2),
             (mvcc, "_PREFETCHED_BYTES_MAX", 300),
             (sessions, "_UNWRITTEN_ENTRIES_MAX", 3),
