@@ -1,5 +1,7 @@
 """A PostgreSQL server for one run: one node with fsync and synchronous_commit on, and default settings otherwise.
 
+It may have standbys. Then a commit waits until one of them has synced it too.
+
 PostgreSQL refuses to run as root. If we are root, it runs as the user `postgres` or `nobody`. It has its own data
 directory and no TCP port. Clients use a Unix socket, which is faster.
 """
@@ -9,6 +11,7 @@ from __future__ import annotations
 import os
 import pwd
 import signal
+from collections.abc import Sequence
 from pathlib import Path
 
 from bench import machine
@@ -17,6 +20,7 @@ from bench.results import BenchError
 
 DATABASE = "postgres"
 USER = "bench"
+_PORT = 5432  # only a part of the socket's name
 # Debian keeps the server programs of each version in a separate directory.
 _VERSIONS = Path("/usr/lib/postgresql")
 _INITDB_OPTIONS = ["--username", USER, "--auth", "trust", "--encoding", "UTF8", "--locale", "C", "-D"]
@@ -29,57 +33,49 @@ def program(name: str) -> str:
 
 
 class PostgresServer:
-    def __init__(self) -> None:
+    def __init__(self, settings: Sequence[str] = (), standbys: int = 0) -> None:
+        """Each of `settings` is `name=value`."""
+        self._settings, self._standbys = settings, standbys
         self._initdb, self._postgres, self._psql = program("initdb"), program("postgres"), program("psql")
         self._user = _unprivileged_user()
-        self._server: Server | None = None
+        self._servers: list[Server] = []  # the primary is the first
         self.directory = Path()
 
     def start(self, scratch: Path) -> None:
         """Start a server with an empty database in `scratch`, and wait until it answers. Raises BenchError."""
         self.directory = scratch
-        data = scratch / "data"
-        data.mkdir()
-        # The server's user must reach the data and the socket. No other user needs to.
-        if self._user is not None:
-            for path in (scratch, data):
-                os.chown(path, self._user.pw_uid, self._user.pw_gid)
-            self._as_user([self._initdb, *_INITDB_OPTIONS, str(data)], "initdb")
-        else:
-            run_tool([self._initdb, *_INITDB_OPTIONS, str(data)], timeout_s=60.0)
-        command = [self._postgres, "-D", str(data), "-k", str(scratch), "-h", "", "-p", "5432"]
-        command += ["-c", "fsync=on", "-c", "synchronous_commit=on", "-c", "max_connections=200"]
-        self._server = Server(
-            "PostgreSQL",
-            command,
-            scratch / "postgres.log",
-            user=self._user.pw_name if self._user else None,
-            stop_signal=signal.SIGINT,  # PostgreSQL's fast shutdown, which does not wait for clients
-            directory=scratch,
-        )
-        wait_until("PostgreSQL to answer", self._answers, [self._server])
+        if self._user is not None:  # the server's user must reach the data and the socket. No other user needs to
+            os.chown(scratch, self._user.pw_uid, self._user.pw_gid)
+        self._run([self._initdb, *_INITDB_OPTIONS, str(scratch / "data")], "initdb")
+        self._serve("data", _PORT)
+        wait_until("PostgreSQL to answer", self._answers, self._servers)
         settings = self.sql("-c", "SHOW fsync", "-c", "SHOW synchronous_commit").split()
         if settings != ["on", "on"]:
             raise BenchError(f"PostgreSQL runs with fsync, synchronous_commit {settings}, so it cannot be compared")
+        if self._standbys:
+            self._start_standbys()
 
     def stop(self) -> None:
-        if self._server is not None:
-            self._server.stop()
-            self._server = None
+        while self._servers:
+            self._servers.pop(0).stop()
 
     def check(self) -> None:
-        """Raise BenchError if the server has ended."""
-        assert self._server is not None
-        self._server.check()
+        """Raise BenchError if a server has ended."""
+        assert self._servers
+        for server in self._servers:
+            server.check()
 
     def cpu_seconds(self) -> float:
-        """Return the CPU time of the postmaster and its backends, also of those that have ended."""
-        assert self._server is not None
-        return machine.tree_seconds(self._server.pid)
+        """Return the CPU time of the primary's postmaster and its backends, also of those that have ended."""
+        return machine.tree_seconds(self._servers[0].pid)
+
+    def standby_seconds(self) -> float:
+        """Return the CPU time of all standbys."""
+        return sum(machine.tree_seconds(server.pid) for server in self._servers[1:])
 
     def connection_options(self) -> list[str]:
         """Return the connection options for PostgreSQL's own clients."""
-        return ["-h", str(self.directory), "-p", "5432", "-U", USER]
+        return ["-h", str(self.directory), "-p", str(_PORT), "-U", USER]
 
     def sql(self, *arguments: str) -> str:
         """Return the output of psql: one row per line, columns separated by `|`. Raises BenchError if a
@@ -92,14 +88,41 @@ class PostgresServer:
         script.write_text(text)
         self.sql("-f", str(script))
 
-    def _as_user(self, command: list[str], what: str) -> None:
-        assert self._user is not None
-        log = self.directory / f"{what}.log"
-        tool = Server(what, command, log, user=self._user.pw_name, directory=self.directory)
+    def _serve(self, data: str, port: int) -> None:
+        command = [self._postgres, "-D", str(self.directory / data), "-k", str(self.directory), "-h", ""]
+        for setting in (f"port={port}", "fsync=on", "synchronous_commit=on", "max_connections=200", *self._settings):
+            command += ["-c", setting]
+        server = Server(
+            f"PostgreSQL ({data})",
+            command,
+            self.directory / f"postgres-{data}.log",
+            user=self._user.pw_name if self._user else None,
+            stop_signal=signal.SIGINT,  # PostgreSQL's fast shutdown, which does not wait for clients
+            directory=self.directory,
+        )
+        self._servers.append(server)
+
+    def _start_standbys(self) -> None:
+        for number in range(1, self._standbys + 1):
+            data = f"standby-{number}"
+            copy = [program("pg_basebackup"), *self.connection_options(), "--checkpoint=fast", "--write-recovery-conf"]
+            self._run([*copy, "-D", str(self.directory / data)], "pg_basebackup")
+            self._serve(data, _PORT + number)
+        self.sql("-c", "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'", "-c", "SELECT pg_reload_conf()")
+
+        def all_follow() -> bool | None:
+            found = self.sql("-c", "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
+            return int(found) == self._standbys or None
+
+        wait_until("the standbys of PostgreSQL to follow", all_follow, self._servers)
+
+    def _run(self, command: list[str], what: str) -> None:
+        user = self._user.pw_name if self._user else None
+        tool = Server(what, command, self.directory / f"{what}.log", user=user, directory=self.directory)
         try:
             code = wait_until(what, tool.ended, timeout_s=60.0)
             if code != 0:
-                raise BenchError(f"{what} as user {self._user.pw_name} ended with code {code}:\n{tool.output_tail()}")
+                raise BenchError(f"{what} ended with code {code}:\n{tool.output_tail()}")
         finally:
             tool.stop()
 

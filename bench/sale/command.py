@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from bench import bounds, compare, machine, markdown, report
-from bench.arguments import between
+from bench.arguments import between, some_of
+from bench.peers.web import sale as peer
 from bench.results import BenchError, Measurement
 from bench.sale import orders
 from bench.sale.measure import BUYERS, Run, measure
@@ -47,6 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and in turn with it each option by itself")
+    add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"also measure some of {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
     add(
         "--buyers", type=between(1, 20_000),
@@ -74,10 +76,12 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
     else:
         together = {field: value for change in changes.values() for field, value in change.items()}
         runs = {", ".join([OURS, *changes]): replace(plain, **together)}
-    return [
+    ours = [
         Variant(name, replace(run, buyers=options.buyers or BUYERS + _BUYERS_PER_PROVIDER_MS * run.provider_ms))
         for name, run in runs.items()
     ]
+    load = replace(ours[0].run, aged=0)  # a peer is always new
+    return ours + [Variant(name, load, system) for name, system in map(peer.SYSTEMS.__getitem__, options.peers)]
 
 
 def run(options: argparse.Namespace, console: Console) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from bench import machine
@@ -15,9 +15,11 @@ from bench.people import People
 from bench.processes import Server, free_ports
 from bench.results import BenchError
 from bench.websystem import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
+from services.users.signing_keys import KeyRing
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
-_TABLES = ("orders", "order_event", "step", "idempotency")  # each gets one row for each order
+READY = "Application startup complete"  # each process of uvicorn prints this
+_TABLES = ("orders", "order_event", "job", "idempotency")  # each gets one row for each order
 _SCHEMA = Path(__file__).with_name("orders.sql")
 
 
@@ -32,19 +34,12 @@ class FastApi:
 
     def start(self, scratch: Path, people: People) -> None:
         self._database.start(scratch)
-        self._database.run_script("schema.sql", schema(people))
+        self._database.run_script("schema.sql", schema(people.ring))
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
-        command = [sys.executable, "-m", "uvicorn", f"{orders.__name__}:app", "--port", str(port)]
-        command += ["--workers", str(PROCESSES), "--loop", "uvloop", "--http", "httptools"]
-        command += ["--no-access-log"]
-        self._service = Server(
-            "FastAPI under uvicorn",
-            command,
-            scratch / "uvicorn.log",
-            environment={**environment(), orders.DSN: dsn(scratch)},
-        )
-        wait_ready(self._service, self.url, "Application startup complete")
+        variables = {**environment(), orders.DSN: dsn(scratch)}
+        self._service = uvicorn(orders.__name__, port, PROCESSES, scratch, variables)
+        wait_ready(self._service, self.url, READY)
 
     def cpu_seconds(self) -> Mapping[str, float]:
         assert self._service is not None
@@ -71,15 +66,29 @@ class FastApi:
         self._database.stop()
 
 
+def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Server:
+    """Start the application `app` of this module, with these environment variables."""
+    command = [sys.executable, "-m", "uvicorn", f"{module}:app", "--port", str(port), "--workers", str(processes)]
+    command += ["--loop", "uvloop", "--http", "httptools", "--no-access-log", "--no-proxy-headers"]
+    command += ["--timeout-keep-alive", "600"]  # the load keeps its connections through its pauses
+    return Server("FastAPI under uvicorn", command, scratch / "uvicorn.log", environment=variables)
+
+
 def dsn(directory: Path) -> str:
     """Return the address of the database with its socket in this directory."""
     return f"postgresql://{postgres_server.USER}@/{postgres_server.DATABASE}?host={directory}"
 
 
-def schema(people: People) -> str:
-    """Return the SQL that makes the tables, the product and the key. Orders do not need accounts, here or in ours."""
+def schema(ring: KeyRing, products: Iterable[tuple[str, str, int]] = ((SKU, PRODUCT_NAME, PRICE),)) -> str:
+    """Return the SQL that makes the tables, the key and the products, each of which is a SKU, a name and a price.
+    Orders do not need accounts, here or in ours."""
+    rows = ", ".join(f"({_quoted(sku)}, {_quoted(name)}, {price}, '{CURRENCY}', 1)" for sku, name, price in products)
     return f"""{_SCHEMA.read_text()}
-INSERT INTO product VALUES ('{SKU}', '{PRODUCT_NAME}', {PRICE}, '{CURRENCY}', 1);
-INSERT INTO stock VALUES ('{SKU}', {STOCK}, 0);
-INSERT INTO signing_key VALUES ('{people.ring.current.kid}', decode('{people.ring.current.public.hex()}', 'hex'));
+INSERT INTO product VALUES {rows};
+INSERT INTO stock SELECT sku, {STOCK}, 0 FROM product;
+INSERT INTO signing_key VALUES ('{ring.current.kid}', decode('{ring.current.public.hex()}', 'hex'));
 """
+
+
+def _quoted(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"

@@ -6,6 +6,7 @@ as in ours. `BENCH_POSTGRES` is the address of the database. uvicorn runs two pr
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import re
@@ -29,7 +30,7 @@ EXPIRY_MS = 30 * 60 * 1000
 # An attempt fails only if staff changed a product after it was cached, or if another process drew the same id.
 _ATTEMPTS_MAX = 8
 _KEY = re.compile(r"\A[!-~]{1,255}\Z")
-_PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)"
+_PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
 _REFUSE = "INSERT INTO idempotency VALUES ($1, $2, $3, '', $4, $5) ON CONFLICT DO NOTHING"
 _encode = msgspec.json.Encoder().encode
 
@@ -45,6 +46,15 @@ class Placement(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     lines: Annotated[list[Line], Field(min_length=1, max_length=100)]
+
+
+class Wanted(NamedTuple):
+    """An order to place. `lines` are SKUs and quantities. `ship_to` is encrypted. `token` is that of a card."""
+
+    lines: list[tuple[str, int]]
+    fingerprint: str
+    ship_to: bytes | None = None
+    token: str | None = None
 
 
 class Product(NamedTuple):
@@ -68,30 +78,42 @@ class Orders:
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self._check = TokenCheck()
+        self._learning = asyncio.Lock()
         self._products: dict[str, Product] = {}
         self._ids = Ids()
 
     async def caller(self, request: Request) -> Caller:
         """Return the customer of a request. Raises `Refused`."""
         if self._check.is_stale():
-            keys = await self._pool.fetch("SELECT kid, public FROM signing_key")
-            ended = await self._pool.fetch("SELECT id FROM ended_session")
-            self._check.learn({row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended})
+            async with self._learning:
+                if self._check.is_stale():
+                    keys = await self._pool.fetch("SELECT kid, public FROM signing_key")
+                    ended = await self._pool.fetch("SELECT id FROM ended_session")
+                    self._check.learn({row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended})
         return self._check.caller(request.headers.get("authorization"))
 
-    async def place(self, request: Request, placement: Placement) -> Response:
+    async def scope(self, request: Request, path: str) -> tuple[int, str] | Response:
+        """Return the customer's id and the name of the idempotency record, or the answer that refuses the request."""
         try:
             caller = await self.caller(request)
         except Refused as refusal:
-            return _problem(401, str(refusal))
+            return problem(401, str(refusal))
         key = request.headers.get("idempotency-key")
         if key is None or not _KEY.match(key):
-            return _problem(400, "invalid_idempotency_key" if key else "idempotency_key_required")
-        scope = f"{caller.user_id} POST /v1/orders {key}"
-        plain = [(line.sku, line.quantity) for line in placement.lines]
-        fingerprint = hashlib.blake2b(_encode(plain), digest_size=16).hexdigest()
+            return problem(400, "invalid_idempotency_key" if key else "idempotency_key_required")
+        return caller.user_id, f"{caller.user_id} POST {path} {key}"
+
+    async def place(self, request: Request, placement: Placement) -> Response:
+        lines = [(line.sku, line.quantity) for line in placement.lines]
+        return await self._place(request, Wanted(lines, fingerprint_of(lines)))
+
+    async def _place(self, request: Request, wanted: Wanted) -> Response:
+        allowed = await self.scope(request, "/v1/orders")
+        if isinstance(allowed, Response):
+            return allowed
+        (user_id, scope), fingerprint = allowed, wanted.fingerprint
         demand: dict[str, int] = {}
-        for sku, quantity in plain:
+        for sku, quantity in wanted.lines:
             demand[sku] = demand.get(sku, 0) + quantity
         skus = sorted(demand)
         for _ in range(_ATTEMPTS_MAX):
@@ -101,7 +123,7 @@ class Orders:
             if len({product.currency for product in products}) > 1:
                 return await self._refuse(scope, fingerprint, 422, "mixed_currencies")
             try:
-                return await self._attempt(scope, fingerprint, caller.user_id, products, demand)
+                return await self._attempt(scope, wanted, user_id, products, demand)
             except asyncpg.RaiseError as error:
                 if error.message == "insufficient_stock":
                     return await self._refuse(scope, fingerprint, 409, error.message)
@@ -109,10 +131,10 @@ class Orders:
                     self._products.pop(sku, None)
             except asyncpg.UniqueViolationError:  # another process drew the same id: draw again, as ours does
                 continue
-        return _problem(503, "contended")
+        return problem(503, "contended")
 
     async def _attempt(
-        self, scope: str, fingerprint: str, user_id: int, products: list[Product], demand: dict[str, int]
+        self, scope: str, wanted: Wanted, user_id: int, products: list[Product], demand: dict[str, int]
     ) -> Response:
         order_id, now = self._ids.next(), now_ms()
         lines = [
@@ -137,21 +159,23 @@ class Orders:
                 "currency": currency,
                 "lines": lines,
                 "total": total,
+                "captured": 0,
                 "created_at": timestamp(now),
             }
         )
-        found = await self._pool.fetchrow(
-            _PLACE, scope, fingerprint, location, body.decode(), order_id, number, user_id, currency,
+        found = await self._store(
+            scope, wanted.fingerprint, location, body.decode(), order_id, number, user_id, currency,
             _encode(lines).decode(), total, [product.sku for product in products],
             [demand[product.sku] for product in products], [product.version for product in products], now,
-            now + EXPIRY_MS,
+            now + EXPIRY_MS, wanted.ship_to, wanted.token,
         )  # fmt: skip
         if found is None:
-            return _answer(201, body, {"Location": location})
-        if found["found_fingerprint"] != fingerprint:
-            return _problem(422, "idempotency_key_reused")
-        headers = {"Location": found["found_location"], "Idempotent-Replayed": "true"}
-        return _answer(found["found_status"], found["found_body"].encode(), headers)
+            return answer(201, body, {"Location": location})
+        return stored_answer(found, wanted.fingerprint, is_replay=True)
+
+    async def _store(self, *order: object) -> Any:
+        """Return the earlier answer to the request, or None if the order is placed. Raises as `place_order` does."""
+        return await self._pool.fetchrow(_PLACE, *order)
 
     async def _read(self, skus: list[str]) -> list[Product] | None:
         missing = [sku for sku in skus if sku not in self._products]
@@ -165,26 +189,40 @@ class Orders:
         return found if len(found) == len(skus) else None
 
     async def _refuse(self, scope: str, fingerprint: str, status: int, code: str) -> Response:
-        problem = _problem(status, code)
-        await self._pool.execute(_REFUSE, scope, fingerprint, status, bytes(problem.body).decode(), now_ms())
-        return problem
+        refusal = problem(status, code)
+        await self._pool.execute(_REFUSE, scope, fingerprint, status, bytes(refusal.body).decode(), now_ms())
+        return refusal
 
 
-def _answer(status: int, body: bytes, headers: dict[str, str]) -> Response:
+def fingerprint_of(body: object) -> str:
+    return hashlib.blake2b(_encode(body), digest_size=16).hexdigest()
+
+
+def stored_answer(found: Any, fingerprint: str, *, is_replay: bool) -> Response:
+    """Return the answer in an idempotency record, unless the record belongs to a request with another body."""
+    if found["found_fingerprint"] != fingerprint:
+        return problem(422, "idempotency_key_reused")
+    headers = {"Location": found["found_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}
+    return answer(found["found_status"], found["found_body"].encode(), headers)
+
+
+def answer(status: int, body: bytes, headers: dict[str, str]) -> Response:
     media_type = "application/json" if status < 400 else "application/problem+json"
     return Response(body, status, {"Cache-Control": "no-store", **headers}, media_type=media_type)
 
 
-def _problem(status: int, code: str) -> Response:
-    return _answer(status, _encode({"type": f"/problems/{code}", "status": status, "code": code}), {})
+def problem(status: int, code: str) -> Response:
+    return answer(status, _encode({"type": f"/problems/{code}", "status": status, "code": code}), {})
+
+
+def open_pool(size: int) -> Any:
+    """Return a pool of `size` connections to the database, for `async with`."""
+    return asyncpg.create_pool(os.environ[DSN], min_size=size, max_size=size, connection_class=PlainConnection)
 
 
 @asynccontextmanager
 async def _lifespan(application: FastAPI) -> AsyncIterator[None]:
-    pool = await asyncpg.create_pool(
-        os.environ[DSN], min_size=CONNECTIONS, max_size=CONNECTIONS, connection_class=PlainConnection
-    )
-    async with pool:
+    async with open_pool(CONNECTIONS) as pool:
         application.state.orders = Orders(pool)
         yield
 

@@ -1,0 +1,47 @@
+"""Gathers the requests of one process into batches, so that they share a round trip and a commit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+# A larger batch saves nothing more, and holds its locks for longer.
+BATCH_MAX = 256
+
+
+class Batches(Generic[T, R]):
+    """One batch is under way at a time. Items that come meanwhile go into the next one, so nothing waits for a timer.
+
+    `write` returns one result for each item, in their order, or None if there are no results."""
+
+    def __init__(self, write: Callable[[list[T]], Awaitable[Sequence[R] | None]]) -> None:
+        self._write = write
+        self._waiting: list[tuple[T, asyncio.Future[R | None]]] = []  # at most one for each open request or job
+        self._writer: asyncio.Task[None] | None = None
+
+    async def add(self, item: T) -> R | None:
+        """Return the item's result when its batch is written. Raises what `write` raised for the batch."""
+        result: asyncio.Future[R | None] = asyncio.get_running_loop().create_future()
+        self._waiting.append((item, result))
+        if self._writer is None:
+            self._writer = asyncio.create_task(self._write_all())
+        return await result
+
+    async def _write_all(self) -> None:
+        while self._waiting:
+            batch, self._waiting = self._waiting[:BATCH_MAX], self._waiting[BATCH_MAX:]
+            try:
+                results = await self._write([item for item, _ in batch])
+            except Exception as error:
+                for _, waiter in batch:
+                    if not waiter.cancelled():
+                        waiter.set_exception(error)
+            else:
+                for position, (_, waiter) in enumerate(batch):
+                    if not waiter.cancelled():
+                        waiter.set_result(None if results is None else results[position])
+        self._writer = None

@@ -1,0 +1,152 @@
+"""The peer of `python -m bench sale`: starts `sales.py`, `worker.py` and their PostgreSQL, and checks their books."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import sys
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+
+from bench import machine
+from bench.peers.postgres_server import PostgresServer
+from bench.peers.web import fastapi, orders, sales, worker
+from bench.processes import Server, wait_until
+from bench.results import BenchError
+from bench.sale.system import Setup
+from bench.websystem import STOCK, wait_ready
+from services.orders.payments.provider import Books, ProviderUnknown
+from services.orders.payments.sandbox import SandboxProvider
+from services.shared.events.signatures import new_secret
+from services.shared.store.sealing import KEY_BYTES
+
+SCHEMA = Path(__file__).with_name("sales.sql")
+_PROCESSES = 1  # of the service, as in ours
+# None of them makes a commit less durable.
+SETTINGS = (
+    "shared_buffers=512MB",
+    "max_wal_size=8GB",  # no checkpoint during a run
+    "autovacuum_naptime=5s",  # for the job table
+    # Each statement is planned once, while its tables are nearly empty. The plan must also be right for large ones.
+    "plan_cache_mode=force_generic_plan",
+    "enable_seqscan=off",
+    "enable_bitmapscan=off",
+    "enable_hashjoin=off",
+    "enable_mergejoin=off",
+    "jit=off",
+)
+# Each kind of fault, and a query that counts its cases.
+_FAULTS = {
+    "products whose stock does not add up": f"""
+        SELECT count(*) FROM (
+            SELECT sku FROM (
+                SELECT sku, {STOCK} - on_hand AS taken, reserved, allocated FROM stock
+                UNION ALL
+                SELECT sku, -quantity, -quantity * (state <> 'confirmed')::int, -quantity * (state = 'confirmed')::int
+                FROM orders, json_to_recordset(lines) line (sku text, quantity bigint) WHERE state <> 'expired'
+            ) moves GROUP BY sku HAVING (sum(taken), sum(reserved), sum(allocated)) <> (0, 0, 0)
+        ) wrong""",
+    "orders without their address or their whole history": """
+        SELECT count(*) FROM orders
+        WHERE ship_to IS NULL OR events <> (SELECT count(*) FROM order_event WHERE order_id = id)""",
+    "orders whose state does not fit their payments": """
+        SELECT count(*) FROM orders
+        WHERE (state = 'confirmed')::int <> (SELECT count(*) FROM payment WHERE order_id = id AND state = 'captured')
+    """,
+    "jobs of orders that have ended": """
+        SELECT count(*) FROM job JOIN orders ON id = order_id WHERE payment = 0 AND state <> 'pending_payment'""",
+}
+_PAID = """
+SELECT id || ':' || attempt || ':authorise', charge, total, currency
+FROM orders JOIN payment ON order_id = id WHERE payment.state = 'captured'
+"""
+
+
+class FastApiSale:
+    """A `SaleSystem`. With `standbys`, a commit waits until one of that many standbys has synced it too."""
+
+    def __init__(self, standbys: int) -> None:
+        self._standbys = standbys
+        self._database = PostgresServer(SETTINGS, standbys)
+        self._servers: list[Server] = []  # the service, then the workers
+        self._setup: Setup
+
+    def start(self, setup: Setup) -> None:
+        self._setup, directory = setup, setup.directory
+        self._database.start(directory)
+        products = [(one.sku, one.name, one.price) for one in setup.products]
+        self._database.run_script("schema.sql", fastapi.schema(setup.ring, products) + SCHEMA.read_text())
+        variables = {
+            **setup.environment,
+            orders.DSN: fastapi.dsn(directory),
+            sales.SHOP_KEY: secrets.token_hex(KEY_BYTES),
+        }
+        self._servers.append(fastapi.uvicorn(sales.__name__, setup.port, _PROCESSES, directory, variables))
+        for number in range(setup.workers):
+            command = [sys.executable, "-m", worker.__name__, setup.provider_url]
+            log = directory / f"worker-{number}.log"
+            self._servers.append(Server("the peer's worker", command, log, environment=variables))
+        service, *workers = self._servers
+        wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY, _PROCESSES)
+        wait_until("the peer's workers", lambda: all(worker.READY in one.output() for one in workers) or None, workers)
+
+    def cpu_seconds(self) -> Mapping[str, float]:
+        service, *workers = self._servers
+        return {
+            "database": self._database.cpu_seconds(),
+            **({"standbys": self._database.standby_seconds()} if self._standbys else {}),
+            "orders": machine.tree_seconds(service.pid),
+            "worker": machine.cpu_seconds([one.pid for one in workers]),
+        }
+
+    def audit(self, sales: int) -> str:
+        async def with_provider() -> str:
+            api_key = self._setup.environment["SANDBOX_PSP_API_KEY"]
+            async with aiohttp.ClientSession() as session:
+                provider = SandboxProvider(session, self._setup.provider_url, api_key, [new_secret()])
+                return await audit(self._database, provider, sales)
+
+        return asyncio.run(with_provider())
+
+    def check(self) -> None:
+        for server in self._servers:
+            server.check()
+        self._database.check()
+
+    def stop(self) -> None:
+        while self._servers:
+            self._servers.pop().stop()
+        self._database.stop()
+
+
+# Name on the command line -> name in the table, and the system.
+SYSTEMS = {
+    "fastapi": (fastapi.SYSTEM, partial(FastApiSale, 0)),
+    "fastapi-replicated": ("FastAPI + asyncpg + PostgreSQL (3 nodes)", partial(FastApiSale, 2)),
+}
+
+
+async def audit(database: PostgresServer, books: Books, sales: int) -> str:
+    """Check that there are this many paid orders, that the provider has taken exactly their totals and nothing else,
+    and that the stock adds up. Return one line about it. Raises BenchError."""
+    rows = database.sql(*(f"--command={query}" for query in (*_FAULTS.values(), _PAID))).splitlines()
+    for fault, count in zip(_FAULTS, rows, strict=False):
+        if int(count):
+            raise BenchError(f"the peer has {fault}: {count}")
+    paid = rows[len(_FAULTS) :]
+    if len(paid) != sales:
+        raise BenchError(f"the buyers have seen {sales} paid orders, but the peer has {len(paid)}")
+    charged, after = set(), ""
+    try:
+        while page := await books.charges(after):
+            held = [(one.key, one.charge) for one in page if one.charge.authorised]
+            charged |= {f"{key}|{charge.id}|{charge.captured}|{charge.currency}" for key, charge in held}
+            after = page[-1].charge.id
+    except ProviderUnknown as error:
+        raise BenchError(f"cannot read the provider's books: {error}") from None
+    if different := charged.symmetric_difference(paid):
+        raise BenchError(f"{len(different)} charges are only at the peer or only at the provider: {min(different)}")
+    return f"{sales:,} paid orders are exactly the provider's charges, and the stock adds up"

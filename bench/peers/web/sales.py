@@ -1,0 +1,165 @@
+"""The order service of `orders.py`, with addresses and payments: the peer of `python -m bench sale`.
+
+| request | round trips to PostgreSQL |
+|---|---|
+| `POST /v1/orders`, with or without `payment` | one for a batch of orders |
+| `POST /v1/orders/{id}/payments` | one for a batch of payments |
+| `GET /v1/orders/{id}` | one for a batch of reads |
+| `POST /v1/webhooks/sandbox` | none if the event repeats an answer to the worker, otherwise one |
+
+No request calls the provider: `worker.py` does. The routes are plain ones, and msgspec checks the bodies. That is
+faster than FastAPI's injection of arguments. `BENCH_SHOP_KEY` is the key that encrypts addresses, in hexadecimal.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated, Any
+
+import aiohttp
+import asyncpg
+import msgspec
+from fastapi import FastAPI, Request, Response
+from msgspec import Meta, Struct
+
+from bench.peers.web.batches import Batches
+from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_pool, problem, readyz, stored_answer
+from bench.peers.web.tokens import Refused
+from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.orders import LINES_MAX
+from services.orders.payments.loading import open_sandbox
+from services.orders.payments.provider import InvalidWebhook, News, Provider
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms, parse_id, timestamp
+from services.shared.store.sealing import DataKey
+from services.shared.web.serve import collect_garbage_seldom
+
+SHOP_KEY = "BENCH_SHOP_KEY"
+_CONNECTIONS = 4  # one for each kind of batch, and one for the rest
+_READ = """
+SELECT id, number, user_id, state, currency, lines, total, created_ms, expires_ms FROM orders WHERE id = ANY($1)
+"""
+_LOOK = """
+INSERT INTO job SELECT $3, order_id, attempt FROM payment
+WHERE (order_id, attempt) = ($1, $2) AND state IN ('started', 'waiting')
+"""
+# With these, one order of the batch is not a plain new one, and nothing of the batch was stored.
+_NOT_PLAIN = (asyncpg.IntegrityConstraintViolationError, asyncpg.RaiseError, asyncpg.DeadlockDetectedError)
+_encode = msgspec.json.Encoder().encode
+
+
+class _Line(Struct, forbid_unknown_fields=True):
+    sku: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]
+    quantity: Annotated[int, Meta(ge=1, le=1_000_000)]
+
+
+class _Payment(Struct, forbid_unknown_fields=True):
+    token: Annotated[str, Meta(pattern=r"\A[!-~]{1,200}\Z")]
+
+
+class _Sale(Struct, forbid_unknown_fields=True):
+    lines: Annotated[list[_Line], Meta(min_length=1, max_length=LINES_MAX)]
+    ship_to: AddressInput
+    payment: _Payment | None = None
+
+
+_decode_sale = msgspec.json.Decoder(_Sale).decode
+_decode_payment = msgspec.json.Decoder(_Payment).decode
+
+
+class Sales(Orders):
+    """The service's state. Each process has one."""
+
+    def __init__(self, pool: Any, key: DataKey, provider: Provider) -> None:
+        super().__init__(pool)
+        self._key = key
+        self._provider = provider
+        self._placed: Batches[tuple[object, ...], None] = Batches(self._place_all)
+        self._paid: Batches[tuple[object, ...], Any] = Batches(self._pay_all)
+        self._reads: Batches[int, Any] = Batches(self._read_all)
+
+    async def sell(self, request: Request) -> Response:
+        try:
+            sale = _decode_sale(await request.body())
+            ship_to = self._key.encrypt(_encode(checked_address(sale.ship_to)))
+        except (msgspec.DecodeError, Problem):
+            return problem(422, "invalid_body")
+        lines = [(line.sku, line.quantity) for line in sale.lines]
+        token = sale.payment.token if sale.payment else None
+        return await self._place(request, Wanted(lines, fingerprint_of(sale), ship_to, token))
+
+    async def pay(self, request: Request) -> Response:
+        order_id = parse_id(request.path_params["id"])
+        allowed = await self.scope(request, f"/v1/orders/{order_id}/payments")
+        if isinstance(allowed, Response):
+            return allowed
+        try:
+            payment = _decode_payment(await request.body())
+        except msgspec.DecodeError:
+            return problem(422, "invalid_body")
+        (user_id, scope), fingerprint = allowed, fingerprint_of(payment)
+        found: Any = await self._paid.add((scope, fingerprint, order_id, user_id, payment.token, now_ms()))
+        return stored_answer(found, fingerprint, is_replay=found["is_replay"])
+
+    async def read(self, request: Request) -> Response:
+        try:
+            caller = await self.caller(request)
+        except Refused as refusal:
+            return problem(401, str(refusal))
+        row = await self._reads.add(parse_id(request.path_params["id"]) or 0)
+        if row is None or row["user_id"] != caller.user_id:
+            return problem(404, "not_found")
+        order = dict(row)
+        order["lines"] = msgspec.Raw(order["lines"])
+        order["captured"] = order["total"] if order["state"] == "confirmed" else 0
+        order["created_at"], order["expires_at"] = map(timestamp, (order.pop("created_ms"), order.pop("expires_ms")))
+        return answer(200, _encode(order), {})
+
+    async def take_webhook(self, request: Request) -> Response:
+        try:
+            event = self._provider.verify(request.headers, await request.body(), time.time())
+        except InvalidWebhook:
+            return problem(400, "invalid_webhook")
+        # The job that sent a request stays until its answer is stored. So a copy of that answer tells nothing new.
+        if event is not None and event.news is not News.ANSWER:
+            order_id, attempt, _ = event.key.split(":")
+            await self._pool.execute(_LOOK, int(order_id), int(attempt), now_ms())
+        return Response(status_code=204)
+
+    async def _store(self, *order: object) -> Any:
+        try:
+            return await self._placed.add(order)
+        except _NOT_PLAIN:
+            return await super()._store(*order)
+
+    async def _place_all(self, batch: list[tuple[object, ...]]) -> None:
+        await self._pool.execute("SELECT place_orders($1)", batch)
+
+    async def _pay_all(self, batch: list[tuple[object, ...]]) -> Any:
+        return await self._pool.fetch("SELECT * FROM pay_orders($1)", batch)
+
+    async def _read_all(self, ids: list[int]) -> list[Any]:
+        found = {row["id"]: row for row in await self._pool.fetch(_READ, ids)}
+        return [found.get(one) for one in ids]
+
+
+def add_routes(application: FastAPI, sales: Sales) -> None:
+    application.add_route("/v1/orders/{id}", sales.read, ["GET"])
+    application.add_route("/v1/orders", sales.sell, ["POST"])
+    application.add_route("/v1/webhooks/sandbox", sales.take_webhook, ["POST"])
+    application.add_route("/v1/orders/{id}/payments", sales.pay, ["POST"])
+    application.add_api_route("/readyz", readyz)
+
+
+@asynccontextmanager
+async def _lifespan(application: FastAPI) -> AsyncIterator[None]:
+    async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession() as session:
+        add_routes(application, Sales(pool, DataKey(0, bytes.fromhex(os.environ[SHOP_KEY])), open_sandbox(session)))
+        collect_garbage_seldom()
+        yield
+
+
+app = FastAPI(lifespan=_lifespan, openapi_url=None)

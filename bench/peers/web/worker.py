@@ -1,0 +1,126 @@
+"""The worker of `sales.py`: `python -m bench.peers.web.worker PROVIDER_URL`. Any number of them may run.
+
+It claims jobs in batches (`FOR UPDATE SKIP LOCKED`), calls the provider through our own adapter, and stores the results
+in batches. One call authorises and captures. Each stored intent counts as possibly sent: the same key is sent until the
+provider's answer is stored, and until then the order neither expires nor takes another payment.
+
+It polls, and does not LISTEN. A commit with NOTIFY takes a lock of the whole database, and under load nearly every poll
+finds jobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+from typing import Any
+
+import aiohttp
+import uvloop
+
+from bench.peers.web.batches import Batches
+from bench.peers.web.orders import open_pool
+from services.orders.payments.loading import open_sandbox
+from services.orders.payments.provider import (
+    Authorise,
+    Declined,
+    Operation,
+    Pending,
+    Provider,
+    ProviderRefused,
+    ProviderUnknown,
+    RequiresAction,
+    Succeeded,
+    Void,
+    request_key,
+)
+from services.shared.store.ids import now_ms
+from services.shared.web.connections import outgoing, raise_descriptor_limit
+from services.shared.web.serve import collect_garbage_seldom
+
+READY = "the worker runs"
+JOBS_MAX = 2048  # at once. A provider that takes 300 ms then allows 6,800 sales a second
+CLAIM_MS = 30_000  # a job makes at most two calls, of at most 10 s each
+AGAIN_MS = 5_000  # if no webhook comes, the provider is asked this often about a payment that waits
+_POLL_S = 0.01  # a buyer does not notice this, and under load it gathers some ten jobs for one claim
+_CONNECTIONS = 3  # for claims, results, and expiry
+
+
+class Worker:
+    def __init__(self, pool: Any, provider: Provider) -> None:
+        self._pool = pool
+        self._provider = provider
+        self._results: Batches[tuple[object, ...], None] = Batches(self._finish_all)
+        self._running = 0
+
+    async def run(self) -> None:
+        """Do jobs for ever. An error of the database ends this, so that a benchmark cannot miss it."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await self.claim(group, now_ms())
+                await asyncio.sleep(_POLL_S)
+
+    async def claim(self, group: asyncio.TaskGroup, at_ms: int) -> None:
+        """Claim the jobs that are due at this moment, and start them in `group`."""
+        jobs = await self._pool.fetch("SELECT * FROM claim_jobs($1, $2, $3)", at_ms, CLAIM_MS, JOBS_MAX - self._running)
+        self._running += len(jobs)
+        for job in jobs:
+            group.create_task(self._do(job, at_ms))
+
+    async def _do(self, job: Any, at_ms: int) -> None:
+        try:
+            if job["payment"]:
+                result = await self._settle(job, at_ms)
+                await self._results.add((job["due_ms"], job["order_id"], job["payment"], *result))
+            else:
+                await self._pool.execute("SELECT expire_order($1, $2, $3)", job["due_ms"], job["order_id"], at_ms)
+        except ProviderUnknown as error:
+            print(f"order {job['order_id']}: {error}. The job comes again", file=sys.stderr)
+        finally:
+            self._running -= 1
+
+    async def _settle(self, job: Any, at_ms: int) -> tuple[str, str | None]:
+        """Return the payment's state, and the provider's id of its charge. Raises `ProviderUnknown`."""
+        key = request_key(job["order_id"], job["payment"], Operation.AUTHORISE)
+        try:
+            if job["state"] == "started":
+                result: object = await self._provider.authorise(
+                    Authorise(
+                        key, amount=job["total"], currency=job["currency"], token=job["token"], reference=job["number"],
+                        capture=True,
+                    )
+                )  # fmt: skip
+            else:
+                result = await self._provider.find(key)
+        except ProviderRefused as refusal:
+            if refusal.is_retryable:
+                raise ProviderUnknown(refusal.code, refusal.detail) from None
+            return "failed", None
+        if isinstance(result, Succeeded) and result.charge.captured == job["total"]:
+            return "captured", result.charge.id
+        if isinstance(result, Declined):
+            return "failed", result.charge_id
+        if not isinstance(result, Pending | RequiresAction):
+            raise ProviderUnknown("answer_invalid", f"the provider says {result}")
+        if at_ms >= job["expires_ms"]:
+            void = Void(request_key(job["order_id"], job["payment"], Operation.VOID), charge=result.charge_id)
+            with suppress(ProviderRefused):  # the charge was decided meanwhile. The next job finds out how
+                await self._provider.void(void)
+        return "waiting", result.charge_id
+
+    async def _finish_all(self, batch: list[tuple[object, ...]]) -> None:
+        now = now_ms()
+        await self._pool.execute("SELECT finish_payments($1, $2, $3)", batch, now, now + AGAIN_MS)
+
+
+async def _main(provider_url: str) -> None:
+    async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession(connector=outgoing(JOBS_MAX)) as session:
+        worker = Worker(pool, open_sandbox(session, provider_url))
+        print(READY, flush=True)
+        await worker.run()
+
+
+if __name__ == "__main__":
+    raise_descriptor_limit()
+    collect_garbage_seldom()
+    uvloop.run(_main(sys.argv[1]))
