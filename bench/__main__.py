@@ -25,6 +25,7 @@ def main() -> int:
     one.add_argument(
         "--peers", default="etcd,postgres", help="from etcd, postgres, redis; or none (default: %(default)s)"
     )
+    one.add_argument("--brief", action="store_true", help="measure only what the thresholds and the README need")
     one.add_argument("--endpoints", default="", help="load these nodes, host:port,…, instead of starting three")
     one.add_argument("--workloads", default=",".join(Kind), help="some of %(default)s")
     one.add_argument("--rounds", type=int, default=3, help="how often each system is measured (default: %(default)s)")
@@ -56,7 +57,7 @@ def main() -> int:
     tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
     aging.add_arguments(commands.add_parser("aging", help="do requests cost more after a million deletions?"))
     pages.add_arguments(commands.add_parser("pages", help="how long two pages of a running `make run` take"))
-    summary.add_arguments(commands.add_parser("report", help="core, http and tail in one report, with plots"))
+    summary.add_arguments(commands.add_parser("report", help="core, http, sale and tail in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
     options, others = parser.parse_known_args()
     if options.command == "micro":
@@ -104,6 +105,7 @@ def main() -> int:
             peers=() if options.peers == "none" else tuple(options.peers.split(",")),
             endpoints=tuple(options.endpoints.split(",")) if options.endpoints else (),
             rounds=options.rounds,
+            is_brief=options.brief,
             window_s=options.window or (4.0 if options.quick else 10.0),
             warmup_s=1.0 if options.quick else 2.0,
             keys=options.keys,

@@ -48,7 +48,7 @@ def show(bounds: Sequence[Bound], title: str, console: Console) -> int:
     return 0 if all(bound.held for bound in bounds) else 1
 
 
-def write_json(path: Path | None, report: Struct, console: Console) -> None:
+def write_json(path: Path | None, report: object, console: Console) -> None:
     """Write the whole report as JSON. Does nothing if `path` is None."""
     if path is not None:
         path.write_bytes(msgspec.json.format(msgspec.json.encode(report, enc_hook=str), indent=2) + b"\n")

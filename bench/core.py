@@ -1,7 +1,7 @@
 """`python -m bench core`: kvstore and other stores on one machine in one run, one store at a time.
 
 Each round starts every store anew. The first round measures everything. The other rounds measure only what the
-thresholds need, and the thresholds use the medians over all rounds. So it does not matter if the machine was
+thresholds and the README's table need. These use the medians over all rounds. So it does not matter if the machine was
 busy for a moment.
 """
 
@@ -29,15 +29,18 @@ from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations, Peer
 from bench.peers.postgres import Postgres
 from bench.peers.redis import Redis
-from bench.processes import Server, accepts, free_ports, wait_until
+from bench.processes import CHECKOUT, Server, accepts, free_ports, run_tool, wait_until
 from bench.results import BenchError, Measurement, Report
 from bench.workloads import Kind
 
-# Every round measures these for kvstore, because the thresholds need them.
+# Every round measures these for kvstore, because the thresholds and the README need them.
 _EVERY_ROUND = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),
+    Point(kind=Kind.PUT, connections=64, pipeline=16),
+    Point(kind=Kind.GET, connections=64),
     Point(kind=Kind.ORDER_HOT, connections=64),
+    Point(kind=Kind.ORDER_MANY, connections=64),
 )
 _MATRIX = tuple(
     Point(kind=kind, connections=connections, pipeline=pipeline)
@@ -53,6 +56,7 @@ class Options(Struct, frozen=True, kw_only=True):
     peers: tuple[str, ...]
     endpoints: tuple[str, ...] = ()
     rounds: int = 3
+    is_brief: bool = False
     window_s: float = 10.0
     warmup_s: float = 2.0
     keys: int = 2000
@@ -73,10 +77,11 @@ def run(options: Options, console: Console) -> Report:
         os.chmod(scratch, 0o711)
         runner = _Runner(options, peers, scratch, console)
         described = machine.describe(scratch)
-        ceiling = tuple(runner.ceiling())
+        ceiling = () if options.is_brief else tuple(runner.ceiling())
         measurements = tuple(runner.rounds())
     result = Report(
         machine=described,
+        commit=_commit(),
         command=report.command_line(sys.argv[1:]),
         started=started,
         window_s=options.window_s,
@@ -90,6 +95,13 @@ def run(options: Options, console: Console) -> Report:
         options.json.write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n")
         console.print(f"written to {options.json}")
     return result
+
+
+def _commit() -> str:
+    try:
+        return run_tool(["git", "-C", str(CHECKOUT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
+    except (BenchError, OSError):  # the source came without git
+        return "unknown"
 
 
 class _Runner:
@@ -126,7 +138,8 @@ class _Runner:
         matrix = [point for point in _MATRIX if point.kind in self._options.kinds]
         repeated = [point for point in _EVERY_ROUND if point.kind in self._options.kinds]
         for turn in range(self._options.rounds):
-            for one in self._ours(turn, matrix if turn == 0 else repeated):
+            everything = turn == 0 and not self._options.is_brief
+            for one in self._ours(turn, matrix if everything else repeated):
                 yield self._shown(turn, one)
             for name, peer in self._peers.items():
                 directory = self._scratch / f"{name}-{turn}"
@@ -134,7 +147,7 @@ class _Runner:
                 with ExitStack() as stack:
                     stack.callback(peer.stop)
                     peer.start(directory)
-                    for one in peer.measure(everything=turn == 0):
+                    for one in peer.measure(everything):
                         yield self._shown(turn, one)
 
     def _ours(self, turn: int, points: Sequence[Point]) -> Iterator[Measurement]:

@@ -61,6 +61,7 @@ class Machine(Struct, frozen=True, kw_only=True):
 
 class Report(Struct, frozen=True, kw_only=True):
     machine: Machine
+    commit: str = ""
     command: str
     started: str
     window_s: float

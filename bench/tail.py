@@ -430,11 +430,8 @@ def describe(tail: Tail) -> str:
     phases += [(f"etcd {turn}, {STEADY}", one.steady) for turn, one in enumerate(tail.etcd, 1)]
     moments = [(write, turn, one) for turn, one in enumerate(tail.ours, 1) for write in one.slowest]
     worst = sorted(moments, key=lambda moment: -moment[0].latency_ms)[:_WORST_MOMENTS]
-    most = f", a third of our highest rate of {tail.most_per_second:,.0f}/s" if tail.most_per_second else ""
-    singles = [one.single for one in tail.ours] + [one.single for one in tail.etcd]
     parts = (
-        f"{tail.started}: {tail.rate:,.0f} writes/s{most}, "
-        f"to {tail.records:,} records with values of {tail.value_bytes:,} bytes. {noise(singles)}".strip(),
+        load_line(tail),
         latency_table("system and round, phase", phases),
         "\n".join(
             f"- Round {turn}: {one.count('flush')} flushes and {one.count('compaction')} compactions on all nodes. "
@@ -450,15 +447,30 @@ def describe(tail: Tail) -> str:
                 for write, turn, one in worst
             ],
         ),
-        markdown.table(
-            ("median of the rounds", "kvstore ms", "etcd ms", "ratio", "required", "met"),
-            [
-                (one.name, *map(number, (one.ours, one.theirs, one.ratio)), one.required, MET[one.met])
-                for one in tail.thresholds
-            ],
-        ),
+        verdicts(tail),
     )
     return "\n\n".join(parts)
+
+
+def load_line(tail: Tail) -> str:
+    most = f", a third of our highest rate of {tail.most_per_second:,.0f}/s" if tail.most_per_second else ""
+    singles = [one.single for one in tail.ours] + [one.single for one in tail.etcd]
+    steady, _ = tail.ours[0].phases[0]
+    return (
+        f"{tail.started}: {tail.rate:,.0f} writes/s{most}, to {tail.records:,} records with values of "
+        f"{tail.value_bytes:,} bytes. Rounds: {len(tail.ours)}, steady for {steady.end_s - steady.begin_s:.0f} s each. "
+        f"Compactions on our nodes: {sum(one.count('compaction') for one in tail.ours)}. {noise(singles)}"
+    ).strip()
+
+
+def verdicts(tail: Tail) -> str:
+    return markdown.table(
+        ("median of the rounds", "kvstore ms", "etcd ms", "ratio", "required", "met"),
+        [
+            (one.name, *map(number, (one.ours, one.theirs, one.ratio)), one.required, MET[one.met])
+            for one in tail.thresholds
+        ],
+    )
 
 
 def _during(one: Round, write: paced.Write) -> str:

@@ -75,6 +75,8 @@ _SCRIPTS = {
 
 # The transactions that write all four rows. kvstore is compared with the faster one.
 TRANSACTIONS = ("order-hot", "order-hot, stock last")
+# All ways to write the four rows. The README's table has the fastest.
+ALL_ROWS = (*TRANSACTIONS, "order-hot, 1 statement")
 
 
 class Postgres:
@@ -91,7 +93,7 @@ class Postgres:
         self._server.stop()
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
-        for workload in _SCRIPTS if everything else TRANSACTIONS:
+        for workload in _SCRIPTS if everything else (*ALL_ROWS, "order-1000"):
             self._load(workload, self._durations.warmup_s)
             yield self._load(workload, self._durations.window_s)
 

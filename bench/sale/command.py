@@ -19,7 +19,7 @@ from bench import bounds, compare, machine, markdown, report
 from bench.arguments import between, some_of
 from bench.peers.web import sale as peer
 from bench.results import BenchError, Measurement
-from bench.sale import orders
+from bench.sale import cores, orders
 from bench.sale.measure import BUYERS, Run, measure
 from bench.sale.shop import Shop
 from bench.sale.system import SaleSystem
@@ -119,6 +119,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     if result.measurements:
         say(f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
         say(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
+        say(f"\n{cores.describe([one for one in result.measurements if one.system == chosen[0].name])}")
         say(report.noise(result.measurements))
         bounds.write_json(options.json, result, console)
     return 0

@@ -13,11 +13,12 @@ from msgspec.structs import replace
 from rich.console import Console
 from rocksdict import Rdict
 
-from bench import compare, report, side, summary, tail
+from bench import compare, report, side, summary, tables, tail
 from bench.paced import Latencies, Write
-from bench.peers import postgres
-from bench.processes import CHECKOUT
+from bench.peers import etcd, postgres
 from bench.results import BenchError, Machine, Measurement, Report
+from bench.sale import cores
+from bench.sale.measure import WORKLOAD
 from bench.tail import EtcdRound, Round, Span, Tail
 
 
@@ -62,8 +63,18 @@ STORE = Report(
         measured(postgres.SYSTEM, 1000),
         measured(postgres.SYSTEM, 1500, "order-hot, stock last"),
         measured(postgres.SYSTEM, 3000, "order-hot, 2 rows"),
+        replace(SINGLE, connections=1),
+        replace(SINGLE, connections=1, system=etcd.SYSTEM, p50_ms=0.5),
     ),
     thresholds=(),
+)
+SALE = replace(
+    measured("ours", 500, WORKLOAD), cpu_us_per_op={"leader": 800, "followers": 1000, "orders": 700, "worker": 300}
+)
+SALES = compare.Comparison(
+    machine=STORE.machine,
+    command="python -m bench sale --peers fastapi",
+    measurements=[SALE, replace(SALE, system="peer", per_second=200, cpu_us_per_op={"database": 900})],
 )
 
 
@@ -101,23 +112,39 @@ def test_flushes_and_compactions_are_found_in_the_log_of_a_real_rocksdb(tmp_path
 
 
 def test_a_report_is_drawn_again_from_its_json(tmp_path: Path) -> None:
-    file = tmp_path / "report.json"
-    file.write_bytes(msgspec.json.encode(summary.Summary(commit="abc", store=STORE, over_load=[SEEN], long_run=TAIL)))
+    for name, part in {"core": STORE, "sale": SALES, "load": [SEEN], "tail": TAIL}.items():
+        (tmp_path / f"{name}.json").write_bytes(msgspec.json.encode(part))
     parser = argparse.ArgumentParser()
     summary.add_arguments(parser)
-    summary.run(parser.parse_args(["--from-json", str(file), "--out", str(tmp_path)]), Console(file=io.StringIO()))
+    summary.run(parser.parse_args(["--from-json", str(tmp_path), "--out", str(tmp_path)]), Console(file=io.StringIO()))
     page = (tmp_path / "report.md").read_text(encoding="utf-8")
     assert "| join, compaction on n2 |" in page
     assert [f"({plot.name})" in page for plot in tmp_path.glob("*.svg")] == [True] * 4
 
 
-def test_only_the_marked_part_of_the_readme_is_written() -> None:
-    result = summary.Summary(commit="abc", store=STORE)
-    before = (CHECKOUT / "README.md").read_text(encoding="utf-8")
-    after = summary.with_figures(before, result)
-    assert f"| 6,000/s | {postgres.SYSTEM}: 1,500/s | 4.00 " in after
-    assert after.startswith(before.partition(summary.BEGIN)[0])
-    assert after.endswith(before.partition(summary.END)[2])
-    assert summary.with_figures(after, result) == after
+def cells(table: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines() if line.startswith("|")][2:]
+
+
+def test_the_overview_begins_with_paid_sales_and_says_where_we_are_slower() -> None:
+    assert [row[1:] for row in cells(tables.overview(tables.Summary(store=STORE, sales=[SALES])))] == [
+        ["500/s", "peer: 200/s", "2.50 times as fast"],
+        ["6,000/s", f"{postgres.SYSTEM}: 1,500/s", "4.00 times as fast"],
+        ["1.00 ms", f"{etcd.SYSTEM}: 0.50 ms", "**2.00 times slower**"],
+    ]
+
+
+def test_the_cores_follow_from_the_cost_of_a_sale() -> None:
+    described = cores.describe([SALE])
+    rows = {row[0].strip("*"): row[2:] for row in cells(described)}
+    assert rows["busy cores: leaders"] == ["0.80", "8.00", "80.0"]
+    assert rows["clusters of three nodes"] == ["2", "16", "160"]
+    assert rows["cores to plan: all"] == [str(12 + 2 + 1), str(96 + 14 + 6), f"{960 + 140 + 60:,}"]
+    assert "1,200 sales a second" in described
+
+
+def test_only_the_marked_part_of_a_page_is_written() -> None:
+    page = "a\n<!-- x: begin -->\n\n{}\n\n<!-- x: end -->\nb"
+    assert tables.with_table(page.format("old"), "x", "new") == page.format("new")
     with pytest.raises(BenchError, match="no place"):
-        summary.with_figures("# A page", result)
+        tables.with_table(page, "y", "new")

@@ -1,0 +1,230 @@
+"""The tables of the README and of the docs, made from the JSON files of the benchmarks. Nobody types their figures."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from bench import compare, http, markdown, report, tail
+from bench.compare import Comparison
+from bench.markdown import number
+from bench.paced import Latencies
+from bench.peers import etcd, postgres
+from bench.peers.web import fastapi, flask
+from bench.results import BenchError, Measurement, Report, median_p50_ms, median_per_second, merge_rounds, pick
+from bench.sale import command as sale
+from bench.sale import cores
+from bench.sale.measure import WORKLOAD as SALES
+from bench.websystem import Workload
+
+_T = TypeVar("_T")
+_OURS = (report.OURS, http.OURS)
+# The columns of the table of costs, and the names that the benchmarks have for their processes.
+_COLUMNS = {
+    "leader": ["leader"],
+    "two followers": ["followers"],
+    "service": ["services", "orders"],
+    "worker": ["worker"],
+}
+
+
+class Summary(Struct, kw_only=True):
+    """The results of all parts that have run. The first of `sales` has the plain shop and its peers."""
+
+    store: Report
+    services: Report | None = None
+    sales: list[Comparison] = []
+    over_load: list[Latencies] = []
+    long_run: tail.Tail | None = None
+
+    @property
+    def measurements(self) -> tuple[Measurement, ...]:
+        return self.store.measurements + (self.services.measurements if self.services else ())
+
+
+class _Row(Struct, frozen=True):
+    """A row of the README's table. Of several `peers`, and of their `variants` of the workload, the best one counts."""
+
+    name: str
+    workload: str
+    connections: int
+    peers: tuple[str, ...] = ()
+    variants: tuple[str, ...] = ()
+    pipeline: int = 1
+    is_latency: bool = False
+
+
+_ROWS = (
+    _Row("`POST /v1/orders` alone, not paid", Workload.ORDERS, http.CONNECTIONS, (fastapi.SYSTEM,)),
+    _Row("`GET /user/{id}`", Workload.USERS, http.CONNECTIONS, tuple(map(flask.system_name, flask.WORKER_CLASSES))),
+    _Row("transaction on one hot product, 64 connections", "order-hot", 64, (postgres.SYSTEM,), postgres.ALL_ROWS),
+    _Row("transaction on 1,000 products, 64 connections", "order-1000", 64, (postgres.SYSTEM,)),
+    _Row("linearizable get, 64 connections", "get", 64, (etcd.SYSTEM,)),
+    _Row("put, 256 connections", "put", 256, (etcd.SYSTEM,)),
+    _Row("put, 64 connections of 16 in flight", "put", 64, (etcd.SYSTEM,), pipeline=16),
+    _Row("put, 1 connection, p50", "put", 1, (etcd.SYSTEM,), is_latency=True),
+)
+
+
+def read(directory: Path) -> Summary:
+    """Read `core.json`, and those of `http.json`, `sale*.json`, `load.json` and `tail.json` that exist.
+
+    Each has the format of its command's `--json`. Raises BenchError.
+    """
+
+    def part(file: Path, kind: type[_T]) -> _T:
+        try:
+            return msgspec.json.decode(file.read_bytes(), type=kind)
+        except (OSError, msgspec.DecodeError) as error:
+            raise BenchError(f"cannot read the results {file}: {error}") from None
+
+    def optional(name: str, kind: type[_T]) -> _T | None:
+        return part(directory / name, kind) if (directory / name).exists() else None
+
+    return Summary(
+        store=part(directory / "core.json", Report),
+        services=optional("http.json", Report),
+        sales=[part(file, Comparison) for file in sorted(directory.glob("sale*.json"), key=lambda file: file.stem)],
+        over_load=optional("load.json", list[Latencies]) or [],
+        long_run=optional("tail.json", tail.Tail),
+    )
+
+
+def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
+    """Yield the page, the name and the text of each table whose figures were measured."""
+    yield "README.md", "figures", overview(summary)
+    yield "docs/performance.md", "costs", _costs(summary)
+    if summary.sales:
+        yield "docs/performance.md", "sales", sales(summary.sales)
+        first = summary.sales[0]
+        origin = _wrapped(f"From `{first.command}`, on {report.machine_line(first.machine)}.")
+        yield "docs/scale.md", "cores", f"{origin}\n\n{cores.describe(_plain_sales(summary))}"
+    if summary.long_run is not None:
+        load = _wrapped(tail.load_line(summary.long_run))
+        yield "docs/performance.md", "tail", f"{load}\n\n{tail.verdicts(summary.long_run)}"
+
+
+def with_table(page: str, name: str, table: str) -> str:
+    """Return the page with the table between the two marks of this name. Raises BenchError if a mark is missing."""
+    begin, end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
+    before, _, rest = page.partition(begin)
+    _, found, after = rest.partition(end)
+    if not found:
+        raise BenchError(f"a page has no place for its table. Add the lines {begin} and {end}")
+    return f"{before}{begin}\n\n{table}\n\n{end}{after}"
+
+
+def overview(summary: Summary) -> str:
+    """Return the main figures in Markdown, with the machine that they come from."""
+    of_sales = summary.sales[0].measurements if summary.sales else []
+    origin = (
+        f"Commit {summary.store.commit}, {summary.store.started}: {report.machine_line(summary.store.machine)}. "
+        f"Three nodes, fsync on. {report.noise(merge_rounds([*summary.measurements, *of_sales]))}"
+    )
+    rows = []
+    if ours := median_per_second(_plain_sales(summary)):
+        peers = [(rate, name) for name in _peers_of(of_sales) if (rate := median_per_second(_of(of_sales, name)))]
+        name = "**paid sales**"
+        rows += [_cells(name, ours, peer, False) for peer in peers] or [_cells(name, ours, None, False)]
+    for row in _ROWS:
+        if best := _best(summary, row, _OURS):
+            rows.append(_cells(row.name, best[0], _best(summary, row, row.peers), row.is_latency))
+    if (run := summary.long_run) is not None:
+        for phase, name, system in (
+            (tail.STEADY, f"p99.9 at {run.rate:,.0f} puts/s", etcd.SYSTEM),
+            (tail.BACKUP, "the same during a backup", "etcd without a backup"),
+            (tail.JOIN, "the same while a node joins", "etcd without a join"),
+        ):
+            peer = (run.etcd_p999_ms, system) if run.etcd_p999_ms else None
+            rows.append(_cells(name, run.p999_ms(phase), peer, True))
+    return f"{_wrapped(origin)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
+
+
+def sales(runs: Sequence[Comparison]) -> str:
+    """Return the rate and the leader's time of each shop. A ratio compares with the first shop of the same command."""
+    parts = []
+    for run in runs:
+        measured = [one for one in run.measurements if one.workload == SALES]
+        if not measured:
+            raise BenchError(f"`{run.command}` has measured no paid sales. Give its file another name")
+        first, rows = _of(measured, measured[0].system), []
+        for system in dict.fromkeys(one.system for one in measured):
+            rounds, cells = _of(measured, system), [system]
+            for figure in (_rate, _leader_us):
+                values = [figure(one) for one in rounds]
+                is_compared = rounds != first and all(values)
+                ratios = [value / figure(one) for value, one in zip(values, first, strict=True)] if is_compared else []
+                cells += [compare.spread(some) if any(some) else "" for some in (values, ratios)]
+            rows.append(cells)
+        table = markdown.table(("shop", "sales a second", "ratio", "leader µs", "ratio"), rows)
+        parts.append(f"{_wrapped(f'`{run.command}` {report.noise(measured)}')}\n\n{table}")
+    return "\n\n".join(parts)
+
+
+def _rate(one: Measurement) -> float:
+    return one.per_second
+
+
+def _leader_us(one: Measurement) -> float:
+    return one.cpu_us_per_op.get("leader", 0.0)
+
+
+def _costs(summary: Summary) -> str:
+    """Return the processor time of our processes for each operation of the README's table."""
+    operations = {"a paid sale": _plain_sales(summary)}
+    for row in _ROWS:
+        found = (pick(summary.measurements, ours, row.workload, row.connections, row.pipeline) for ours in _OURS)
+        operations[row.name.removesuffix(", p50")] = next(filter(None, found), [])
+
+    def cost(rounds: Sequence[Measurement], roles: Sequence[str]) -> str:
+        return number(median(sum(one.cpu_us_per_op.get(role, 0) for role in roles) for one in rounds) or None)
+
+    return markdown.table(
+        ("µs of processor time", *_COLUMNS),
+        [(name, *(cost(some, roles) for roles in _COLUMNS.values())) for name, some in operations.items() if some],
+    )
+
+
+def _of(measurements: Sequence[Measurement], system: str) -> list[Measurement]:
+    return [one for one in measurements if one.system == system]
+
+
+def _plain_sales(summary: Summary) -> list[Measurement]:
+    return _of(summary.sales[0].measurements, sale.OURS) if summary.sales else []
+
+
+def _peers_of(measurements: Sequence[Measurement]) -> list[str]:
+    """Return the shops that do not run on kvstore, and so have no leader."""
+    return list(dict.fromkeys(one.system for one in measurements if not _leader_us(one)))
+
+
+def _best(summary: Summary, row: _Row, systems: Sequence[str]) -> tuple[float, str] | None:
+    """Return the best figure of these systems and its system, or None if none was measured."""
+    middle = median_p50_ms if row.is_latency else median_per_second
+    found = [
+        (value, system)
+        for system in systems
+        for workload in row.variants or (row.workload,)
+        if (value := middle(pick(summary.measurements, system, workload, row.connections, row.pipeline)))
+    ]
+    return min(found, default=None) if row.is_latency else max(found, default=None)
+
+
+def _cells(name: str, ours: float, peer: tuple[float, str] | None, is_latency: bool) -> tuple[str, str, str, str]:
+    unit = " ms" if is_latency else "/s"
+    if peer is None:
+        return name, number(ours) + unit, "", ""
+    theirs, system = peer
+    speed = theirs / ours if is_latency else ours / theirs
+    verdict = f"{number(speed)} times as fast" if speed >= 1 else f"**{number(1 / speed)} times slower**"
+    return name, number(ours) + unit, f"{system}: {number(theirs)}{unit}", verdict
+
+
+def _wrapped(text: str) -> str:
+    return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)
