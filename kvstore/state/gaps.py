@@ -8,7 +8,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Collection, Sequence
-from itertools import repeat
+from itertools import compress, repeat
+from operator import and_
 
 # Enough for 25,000 gaps between keys of 50 bytes. Above this size, the gap that was used longest ago is forgotten.
 BYTES_MAX = 8 * 1024 * 1024
@@ -95,23 +96,20 @@ class Gaps:
         """Split the gaps that keys were put into. Returns these keys."""
         bounds = self._bounds
         inside: list[bytes] = []
-        # Seldom is a key in a gap. This finds that out without a line of Python for each key.
-        for at in set(map(bisect_right, repeat(bounds), keys)) if bounds else ():
-            if at & 1:
-                break
-        else:
+        if not bounds:
             return inside
+        # Few keys are in a gap. This finds them without a line of Python for each key, one after the other.
+        is_in_gap = map(and_, map(bisect_right, repeat(bounds), keys), repeat(1))
         last = b""
-        for key in keys:
+        for key in compress(keys, is_in_gap):
             at = bisect_right(bounds, key)
-            if at & 1:
-                low, after, high = bounds[at - 1], key + b"\0", bounds[at]
-                if len(inside) >= KEYS_NOTED_MAX:  # forget the part in which more keys may follow
-                    last = last or max(keys)
-                    after = max(after, last + b"\0")
-                halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])
-                self._replace(at - 1, at + 1, halves)
-                inside.append(key)
+            low, after, high = bounds[at - 1], key + b"\0", bounds[at]
+            if len(inside) >= KEYS_NOTED_MAX:  # forget the part in which more keys may follow
+                last = last or max(keys)
+                after = max(after, last + b"\0")
+            halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])
+            self._replace(at - 1, at + 1, halves)
+            inside.append(key)
         return inside
 
     def _replace(self, first: int, last: int, new: list[bytes]) -> None:

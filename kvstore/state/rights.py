@@ -115,6 +115,7 @@ class Rights:
     """The rights of one access key. `number` is that of the key, and `name` is how refusals call it."""
 
     __slots__ = (
+        "_owned",
         "appends",
         "has_some_redis_keys",
         "is_admin",
@@ -135,6 +136,8 @@ class Rights:
         self.reads = Prefixes((b"",) if key.admin else key.read)
         self.writes = Prefixes((b"",) if key.admin else key.write)
         self.appends = Prefixes(key.append)
+        self._owned = tuple(prefix for prefix in self.writes.prefixes if prefix.startswith(self.reads.prefixes))
+        """Some prefixes below which the key may both read and write."""
         self.retention_ms = key.retention_ms
         self.puts = self.writes.prefixes + key.append
         """The prefixes below which the key may put at least new records."""
@@ -216,7 +219,7 @@ class Rights:
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
         # Every node checks every part. So the usual parts are allowed here, without a call. `check` judges all others.
-        reads, writes, appends = self.reads.prefixes, self.writes.prefixes, self.appends.prefixes
+        reads, owned, appends = self.reads.prefixes, self._owned, self.appends.prefixes
         for compare in txn.compare:
             if compare.end is not None or not compare.key.startswith(reads):
                 self.check_read(compare.key, compare.end)
@@ -225,8 +228,7 @@ class Rights:
             try:
                 for operation in branch:
                     if type(operation) is Put or type(operation) is Add:
-                        key = operation.key
-                        if not (key.startswith(writes) and key.startswith(reads)) or key.startswith(appends):
+                        if not operation.key.startswith(owned) or operation.key.startswith(appends):
                             self.check(operation)
                     elif not (type(operation) is Range and operation.end is None and operation.start.startswith(reads)):
                         self.check(operation)

@@ -52,7 +52,7 @@ from kvstore.protocol.model import (
     append_key,
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
-from kvstore.state.layout import FORMAT, HEADER_BYTES, pack_header, record_of, unpack_header
+from kvstore.state.layout import FORMAT, HEADER_BYTES, NO_LEASE, RECORD_LEASE, pack_header, record_of, unpack_header
 from kvstore.state.leases import LeaseMoves, not_found
 from kvstore.state.mvcc import Overlay
 from kvstore.work import TooMuchWork, pace, paced, paced_sorted
@@ -257,7 +257,8 @@ class _Run:
                 if lease or before is not None:
                     if appends and key.startswith(appends):
                         self._view.leases.check_append(before, lease)
-                    self._move_to_lease(lease, key, before, len(packed))
+                    if lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
+                        self._move_to_lease(lease, key, before, len(packed))
                 writes[key] = packed
                 if operation.prev and before is not None:
                     results.append(PutResult(revision, self._returned(key, before)))
@@ -323,7 +324,7 @@ class _Run:
         for key, before in paced(pairs, 1):
             if key in writes:
                 raise _appended_before(key)
-            if self._lease_moves is not None:
+            if before[RECORD_LEASE] != NO_LEASE:
                 self._move_to_lease(0, key, before, 0)
             self._before[key] = before
             writes[key] = None
