@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from importlib import import_module
 from typing import Final
 
@@ -27,7 +28,14 @@ class _Lazy(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         package, name = _COMMANDS[cmd_name]
-        command: click.Command = getattr(import_module(f"services.{package}.command"), name.replace("-", "_"))
+        # Modules live as long as the process. To look for garbage among them would make the start a quarter longer.
+        gc.disable()
+        try:
+            module = import_module(f"services.{package}.command")
+        finally:
+            gc.freeze()
+            gc.enable()
+        command: click.Command = getattr(module, name.replace("-", "_"))
         return command
 
 

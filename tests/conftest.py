@@ -12,6 +12,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import engine
 
+from kvstore.cli.serve import GC_THRESHOLDS
 from tests.environment import SECRETS
 from tests.loops import CheckedLoop, IdleClockLoop
 
@@ -60,6 +61,7 @@ def pytest_collection() -> Generator[None]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(*GC_THRESHOLDS)  # as in the product
         gc.enable()
 
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+from typing import TypeVar
+
+T = TypeVar("T")
 
 
-def length(*, short: int, long: int) -> int:
-    """Return the number of rounds, seeds or examples for this run. Both forms make the same checks."""
+def length(*, short: T, long: T) -> T:
+    """Return the rounds, seeds or examples for this run. Both forms make the same checks."""
     return long if os.environ.get("LONG_TESTS") else short

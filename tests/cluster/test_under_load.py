@@ -16,17 +16,13 @@ from tests.chaos.campaign import Chaos, Options
 from tests.chaos.faults import Fault
 from tests.chaos.schedule import plan
 
+_PAUSES = ((faults.PauseLeader, 1.5), (faults.PauseFollower, 1.0), (faults.PauseAll, 1.0))
+_CLIENTS = ((faults.ResetClients, 1.5), (faults.Delay, 1.0))
+_RESTARTS = ((faults.KillAll, 0.2), (faults.KillMajority, 0.5), (faults.RollingRestart, 0.0), (faults.HandOver, 0.0))
+_MEMBERS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3))
 
-@pytest.mark.parametrize(
-    "slice_",
-    [
-        pytest.param(((faults.PauseLeader, 1.5), (faults.PauseFollower, 1.0), (faults.PauseAll, 1.0)), id="sigstop"),
-        pytest.param(((faults.KillAll, 0.2), (faults.KillMajority, 0.5)), id="restart-of-all"),
-        pytest.param(((faults.RollingRestart, 0.0), (faults.HandOver, 0.0)), id="rolling-restart"),
-        pytest.param(((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3)), id="members"),
-        pytest.param(((faults.ResetClients, 1.5), (faults.Delay, 1.0)), id="clients"),
-    ],
-)
+
+@pytest.mark.parametrize("slice_", [_PAUSES + _CLIENTS, _RESTARTS, _MEMBERS], ids=["delays", "restarts", "members"])
 async def test_processes_and_members_change_under_load_and_nothing_is_lost(
     slice_: tuple[tuple[type[Fault], float], ...], tmp_path: Path
 ) -> None:

@@ -19,18 +19,27 @@ _HERE: Final = Path(__file__).parent
 _KNOWN_SHARE: Final = 0.7
 _ALL_PHASES: Final = "examples,coverage,fuzzing,stateful"
 ALL_PHASES: Final = {"nobody": "coverage", "customer": _ALL_PHASES, "staff": _ALL_PHASES, "admin": _ALL_PHASES}
+# It makes very many objects, and needs much less time if Python seldom looks for garbage.
+_SCHEMATHESIS: Final = """
+import gc, sys
+gc.set_threshold(200_000, 50, 100)
+from schemathesis.cli import schemathesis
+sys.exit(schemathesis())
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Effort:
     """The size of a run: `examples` for each operation. With `seconds`, the run goes on with other examples until the
-    time is over. `phases` are those of schemathesis, for each caller."""
+    time is over. `phases` are those of schemathesis, for each caller. With `covered`, the phase `coverage` tries the
+    limits of only this operation, such as `POST /v1/orders`."""
 
     seed: int
     examples: int
     phases: dict[str, str]
     seconds: int = 0
     time_limit_s: float = 300.0
+    covered: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +58,11 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
     """Fuzz one service as one kind of caller. `report` is the output of schemathesis: for each failure a curl line with
     the request, and the answer."""
     config = shop.path / f"{service}-{who}.toml"
-    config.write_text((_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service]))
+    others = f'[[operations]]\nexclude-name = "{effort.covered}"\nphases.coverage.enabled = false\n'
+    settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service])
+    config.write_text(settings + (others if effort.covered else ""))
     command = [
-        sys.executable, "-c", "import sys; from schemathesis.cli import schemathesis; sys.exit(schemathesis())",
+        sys.executable, "-c", _SCHEMATHESIS,
         "--config-file", str(config), "--no-color",
         "run", f"{shop.url(service)}/openapi.json",
         "--phases", effort.phases[who], "--max-examples", str(effort.examples), "--seed", str(effort.seed),

@@ -6,11 +6,14 @@ from pathlib import Path
 
 from tests.fuzz.campaign import Effort, endpoints_by_luck, fuzz_all
 from tests.fuzz.shops import SERVICES, WHO, FuzzedShop
+from tests.length import length
 
 # Together, these kinds of callers do everything once.
 _PHASES = {"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"}
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
-_EFFORT = Effort(seed=1, examples=3, phases=_PHASES, time_limit_s=_FOR_S)
+# The limits of all operations take thousands of requests. `make test-long` and `make fuzz` try them.
+_COVERED = length(short="POST /v1/orders", long="")
+_EFFORT = Effort(seed=1, examples=3, phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
 
 
 async def test_no_answer_breaks_the_document(tmp_path: Path) -> None:
