@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -18,7 +18,7 @@ from aiohttp import web
 from services.contracts.addresses import PostalAddress
 from services.contracts.catalogue import ProductBody
 from services.contracts.orders import OrderBody, PaymentBody
-from services.contracts.states import IN_FLIGHT, PaymentState
+from services.contracts.states import PaymentState
 from services.contracts.users import AccountBody, AddressBody
 from services.pages.backend import Refusal
 from services.pages.order_view import (
@@ -37,9 +37,8 @@ from services.pages.wording import N_
 from services.shared.web import paging
 
 ID: Final = "{id:[0-9]+}"
-_RESULT_WITHIN_S: Final = 4.0  # a provider usually answers within two seconds
+_RESULT_WITHIN_S: Final = 4  # a provider usually answers within two seconds
 _PICTURES_MAX: Final = 10  # each needs a request. Further lines of an order have no picture
-_AT_THE_PROVIDER: Final = IN_FLIGHT - {PaymentState.REQUIRES_ACTION} | {PaymentState.AUTHORISED}
 # The test cards of the sandbox provider. With a real provider, its own form gives the token (docs/pages.md).
 CARDS: Final = (
     ("tok_ok", "4242", N_("Pays at once")),
@@ -80,13 +79,15 @@ async def place_order(visit: Visit) -> str:
         ship_to = visit.address() if is_new_address else msgspec.json.decode(visit.text("address"), type=dict[str, str])
     except msgspec.DecodeError:
         raise Refusal("malformed_request", 400) from None
-    body = {
+    body: dict[str, object] = {
         "cart_id": visit.number("cart_id"),
         "cart_version": visit.number("cart_version"),
         "expected_total": visit.number("total"),
         "expected_currency": visit.text("currency"),
         "ship_to": ship_to,
     }
+    if visit.text("card"):
+        body["payment"] = _payment(visit, "{order_id}")
     reply = await visit.command("/v1/orders", body)
     order = reply.decoded(OrderBody)
     visit.memory.cart_pieces = 0
@@ -99,43 +100,44 @@ async def place_order(visit: Visit) -> str:
             saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
         if saved is None:
             visit.say(N_("Your order is placed, but the address could not be saved in your account."))
-    try:
-        return await _pay(visit, str(order.id)) if order.total else f"/orders/{order.id}"
-    except Refusal as refusal:
-        if refusal.is_passing:
-            raise
+    if order.total and "payment" in body:
+        return await _after_paying(visit, order.id, 1)
+    if order.total:
         visit.say(N_("Your order is placed, but it is not paid yet."))
-        return f"/orders/{order.id}"
+    return f"/orders/{order.id}"
 
 
 async def pay(visit: Visit) -> str:
-    return await _pay(visit, visit.part("id"))
+    reply = await visit.command(order_path(visit, "/payments"), _payment(visit, visit.part("id")))
+    payment = reply.decoded(PaymentBody)
+    return await _after_paying(visit, payment.order_id, payment.attempt)
 
 
-async def _pay(visit: Visit, order_id: str) -> str:
-    """Begin a payment. Return the address of the customer's next page."""
-    page = f"/orders/{order_id}"
-    body = {"token": visit.text("card"), "return_url": f"{visit.origin}{page}/from-bank"}
-    payment = (await visit.command(f"/v1/orders/{order_id}/payments", body)).decoded(PaymentBody)
-    payment = await _result(visit, payment, _AT_THE_PROVIDER)
-    if payment.state is PaymentState.FAILED:
+def _payment(visit: Visit, order_id: str) -> dict[str, str]:
+    return {"token": visit.text("card"), "return_url": f"{visit.origin}/orders/{order_id}/from-bank"}
+
+
+async def _after_paying(visit: Visit, order_id: int, attempt: int) -> str:
+    """Return the address of the next page of a customer who has begun a payment."""
+    state = await _result(visit, order_id, attempt)
+    if state is PaymentState.FAILED:
         visit.memory.notice = ""  # the order's page says what has happened
-    return f"{page}/to-bank" if payment.state is PaymentState.REQUIRES_ACTION else page
+    return f"/orders/{order_id}{'/to-bank' if state is PaymentState.REQUIRES_ACTION else ''}"
 
 
-async def _result(visit: Visit, payment: PaymentBody, passing: frozenset[PaymentState]) -> PaymentBody:
-    """Return the payment when it has left the states `passing`. After a few seconds, return it as it is."""
-    path = f"/v1/orders/{payment.order_id}"
-    with suppress(TimeoutError, Refusal):  # the payment goes on without us, and the order's page shows it
-        async with (
-            asyncio.timeout(_RESULT_WITHIN_S),
-            aclosing(visit.orders.changes(f"{path}/events/stream")) as changes,
-        ):
-            async for _ in changes:
-                payment = await visit.orders.get(f"{path}/payments/{payment.attempt}", PaymentBody)
-                if payment.state not in passing:
-                    break
-    return payment
+async def _result(visit: Visit, order_id: int, attempt: int, *, was_at_bank: bool = False) -> PaymentState | None:
+    """Return the state of a payment when it has a result, or after a few seconds. For a customer who comes from the
+    bank, `requires_action` is no result. Return None if the service does not tell."""
+    path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": _RESULT_WITHIN_S}
+    with suppress(Refusal):  # the payment goes on without us, and the order's page shows it
+        reply = await visit.orders.send("GET", path, parameters=wait)
+        if was_at_bank and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:
+            changed = await visit.orders.send(
+                "GET", path, parameters=wait, headers={"If-None-Match": reply.headers["ETag"]}
+            )
+            reply = changed if changed.body else reply
+        return reply.decoded(PaymentBody).state
+    return None
 
 
 async def _newest_payment(visit: Visit) -> PaymentBody | None:
@@ -162,8 +164,7 @@ async def come_from_bank(visit: Visit) -> web.Response:
         path = order_path(visit, f"/payments/{payment.attempt}/complete")
         if payment.state is PaymentState.REQUIRES_ACTION:
             await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
-        payment = await _result(visit, payment, _AT_THE_PROVIDER | {PaymentState.REQUIRES_ACTION})
-        if payment.state is PaymentState.CAPTURED:
+        if await _result(visit, payment.order_id, payment.attempt, was_at_bank=True) is PaymentState.CAPTURED:
             visit.say(N_("Thank you. Your order is paid."))
     return redirect(f"/orders/{visit.part('id')}")
 

@@ -40,6 +40,7 @@ PAYMENTS_MAX: Final = 3  # cards that a customer tries before they give up
 CARTS_LEFT_MAX: Final = 8  # abandoned carts of an account. The service allows 20 carts, and others are in use
 POLL_MIN_S: Final = 0.3
 POLL_MAX_S: Final = 2.0
+_WAIT_S: Final = 2  # for the result of a payment, in one request
 _ACTION_TIMEOUT_S: Final = 5.0
 _ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
 WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
@@ -98,15 +99,18 @@ class Customer:
     async def _visit(self) -> str:
         await self._look_around()
         lines = self._wanted()
-        note = await (self._order_a_cart(lines) if self._chance.random() < 0.6 else self._order_at_once(lines))
-        if self._happens(0.06):
+        paying = {"payment": self._payment(0)} if self._happens(0.5) else {}
+        note = await (self._order_a_cart if self._chance.random() < 0.6 else self._order_at_once)(lines, paying)
+        if paying and self._happens(0.1):
+            return await self._cancel(note, "cancelled_while_paying")
+        if not paying and self._happens(0.12):
             return "left_unpaid"
-        if self._happens(0.05):
+        if not paying and self._happens(0.1):
             outcome = await self._cancel(note, "cancelled_unpaid")
             if note.cart_id is None or outcome != "cancelled_unpaid" or self._happens(0.5):
                 return outcome
             note = await self._place(dict(note.lines), {"cart_id": note.cart_id, "ship_to": ADDRESS}, note.cart_id)
-        await self._pay(note)
+        await self._pay(note, has_begun=bool(paying))
         if self._happens(0.08):
             return await self._cancel(note, "cancelled")
         return await self._wait_for_parcel(note)
@@ -132,13 +136,13 @@ class Customer:
         skus = self._chance.sample(self._habits.skus, min(len(self._habits.skus), self._chance.choice((1, 1, 2, 3))))
         return {sku: self._chance.choice((1, 1, 2)) for sku in skus}
 
-    async def _order_at_once(self, lines: dict[str, int]) -> OrderNote:
+    async def _order_at_once(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
         body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
         if self._happens(0.9):  # otherwise staff have to add an address
             body["ship_to"] = ADDRESS
-        return await self._place(lines, body, None)
+        return await self._place(lines, body | paying, None)
 
-    async def _order_a_cart(self, lines: dict[str, int]) -> OrderNote:
+    async def _order_a_cart(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
         try:
             cart = (await self._account.do("/v1/carts", key=self._key(), allowed=("too_many_carts",))).body
         except Refused:
@@ -166,7 +170,7 @@ class Customer:
         if cart["total"] is not None:
             placement["expected_total"] = cart["total"]
         try:
-            return await self._place(lines, placement, cart["id"])
+            return await self._place(lines, placement | paying, cart["id"])
         except Left:
             await self._delete_cart(cart["id"])
             raise
@@ -195,27 +199,37 @@ class Customer:
 
     # --- paying -------------------------------------------------------------------------------------------------------
 
-    async def _pay(self, note: OrderNote) -> None:
-        """Pay the order. Returns when it is paid, or authorised if staff capture the money later. Raises `Left`."""
+    def _payment(self, number: int) -> dict[str, Any]:
+        """Return the body of a customer's payment. The first one has the number 0."""
+        tokens: Sequence[str] = GOOD
+        if number == 0 or self._happens(0.3):
+            (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])
+        body = {"token": self._chance.choice(tokens)}
+        if self._happens(0.3):
+            body["return_url"] = "https://shop.example.com/back"
+        return body
+
+    async def _begin_payment(self, note: OrderNote, number: int, is_manual: bool) -> int:
+        """Begin to pay the order, and return the attempt. Raises `Left`."""
+        body = self._payment(number) | ({"capture": "manual"} if is_manual else {})
+        known = note.known()
+        path, allowed = "/v1/orders/{}/payments", ("order_state", "payment_in_progress")
+        by = self._staff if is_manual else self._account
+        try:
+            payment, *_ = await self._command(path, note.id, body=body, allowed=allowed, by=by)
+        except Refused as refused:
+            raise Left(f"pay_{refused.code}") from None
+        self._ledger.saw(note, known, ("payment", payment["attempt"]), payment["state"])
+        return int(payment["attempt"])
+
+    async def _pay(self, note: OrderNote, *, has_begun: bool) -> None:
+        """Pay the order. Returns when it is paid, or authorised if staff capture the money later. `has_begun`: the
+        order was placed with its first payment. Raises `Left`."""
         for number in range(PAYMENTS_MAX):
-            tokens: Sequence[str] = GOOD
-            if number == 0 or self._happens(0.3):
-                (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])
-            is_manual = self._happens(0.15)
-            body: dict[str, Any] = {"token": self._chance.choice(tokens)}
-            if is_manual:
-                body["capture"] = "manual"
-            if self._happens(0.3):
-                body["return_url"] = "https://shop.example.com/back"
-            known = note.known()
-            path, allowed = "/v1/orders/{}/payments", ("order_state", "payment_in_progress")
-            by = self._staff if is_manual else self._account
-            try:
-                payment, *_ = await self._command(path, note.id, body=body, allowed=allowed, by=by)
-            except Refused as refused:
-                raise Left(f"pay_{refused.code}") from None
-            attempt = payment["attempt"]
-            self._ledger.saw(note, known, ("payment", attempt), payment["state"])
+            attempt, is_manual = 1, False
+            if number or not has_begun:
+                is_manual = self._happens(0.25)
+                attempt = await self._begin_payment(note, number, is_manual)
             if self._happens(0.05):  # the customer does not wait, and tries another card
                 continue
             payment = await self._until_paid(note, attempt, is_manual)
@@ -252,12 +266,13 @@ class Customer:
         """Wait until the payment has ended or the customer has to act, and return it. Ignores the state `beyond`.
         Raises `Left`."""
         wanted = _ENDED | ({"authorised"} if is_manual else set()) | ({"requires_action"} - {beyond})
-        streams = self._happens(0.5)
+        streams = self._happens(0.3)
+        query = f"?wait={_WAIT_S}" if not streams and self._happens(0.6) else ""
         deadline = time.monotonic() + self._habits.patience_s
         pause_s = POLL_MIN_S
         while time.monotonic() < deadline:
             known = note.known()
-            payment = (await self._account.ask("GET", "/v1/orders/{}/payments/{}", note.id, attempt)).body
+            payment = (await self._account.ask("GET", "/v1/orders/{}/payments/{}", note.id, attempt, query=query)).body
             self._ledger.saw(note, known, ("payment", attempt), payment["state"])
             if payment["state"] in wanted:
                 return payment
