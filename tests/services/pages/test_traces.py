@@ -113,8 +113,9 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
     sale = await collector.span("POST /checkout")
     paths = collector.paths(sale.trace_id)
     placed = "POST /checkout > POST > POST /v1/orders"
-    charged = "POST /v1/orders/{id}/payments > job payment > provider authorise > POST /v1/charges"
-    assert {f"{placed} > kvstore Txn", f"POST /checkout > POST > {charged}", f"{placed} > {charged}"} <= paths
+    charged = "job payment > provider authorise > POST /v1/charges"
+    assert {f"{placed} > kvstore Txn", f"{placed} > {charged}"} <= paths
+    assert f"{placed} > POST /v1/orders/{{id}}/payments > {charged}" in paths, "the second card"
     assert f"{placed} > webhook order.placed > POST /v1/tokens" in paths
     assert all(path.startswith("POST /checkout") for path in paths), "every span has its parent"
     assert {span.trace_id for span in collector.spans if span.name == "POST /v1/charges"} == {sale.trace_id}
