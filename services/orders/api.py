@@ -6,6 +6,8 @@ from typing import Annotated
 
 from aiohttp import web
 from msgspec import UNSET, Meta
+from msgspec.json import Decoder
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
@@ -19,16 +21,18 @@ from services.contracts.orders import (
     StaffOrderBody,
     StatisticsBody,
 )
+from services.contracts.states import AT_THE_PROVIDER
 from services.orders.actions import overview_of
 from services.orders.checkout.placement import LineItemInput, OrderInput, OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
-from services.orders.order.bodies import event_of, order_body, order_of
+from services.orders.order.bodies import event_of, order_body, order_of, paid_body
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore, may_see, no_order
 from services.orders.order.records import (
     Order,
+    Payment,
     ShipTo,
     address_key,
     decode_event,
@@ -37,7 +41,10 @@ from services.orders.order.records import (
     events_of,
     first_events,
     order_key,
+    part_key,
 )
+from services.orders.payments.api import WaitQuery
+from services.orders.payments.results import PaymentResults
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
 from services.orders.staff.statistics import StatisticsQuery, read_statistics
 from services.shared.problems import Problem
@@ -54,6 +61,7 @@ from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page, PageQuery, page_of
 
 LineItems = Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
+_decode_body = Decoder(OrderBody).decode
 
 
 class CancelInput(RequestBody, frozen=True):
@@ -77,7 +85,14 @@ def line_items(draft: Draft, lines: tuple[LineItemInput, ...]) -> tuple[LineItem
 
 
 class OrderEndpoints:
-    def __init__(self, store: kvstore.Client, placement: OrderPlacement, orders: OrderStore, feed: EventFeed) -> None:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        placement: OrderPlacement,
+        orders: OrderStore,
+        feed: EventFeed,
+        results: PaymentResults,
+    ) -> None:
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
         self._placement = placement
@@ -85,6 +100,7 @@ class OrderEndpoints:
         self._audit = AuditLog(store, Service.ORDERS)
         self._search = OrderSearch(store, self._audit)
         self._feed = feed
+        self._results = results
 
     @post(
         "/v1/orders",
@@ -97,19 +113,43 @@ class OrderEndpoints:
             "cart_changed", "cart_empty", "forbidden",
         ),
     )  # fmt: skip
-    async def place_order(self, call: Call, body: OrderInput) -> Answer:
+    async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Answer:
         """Place an order
 
         If there is too little stock of one product, nothing is ordered. Pay the order before `expires_at`; after that
         it expires, and its goods are sold to others. An order that costs nothing is confirmed at once.
 
-        With `payment`, the same request begins to pay the order. That is the payment with the attempt 1: read it with
-        `wait` to learn its result. If it fails, the order stays, and can be paid with another card. An order that costs
-        nothing gets no payment.
+        With `payment`, the same request begins to pay the order. That is the payment with the attempt 1. An order that
+        costs nothing gets no payment.
+
+        With `payment` and `wait`, the answer comes when the payment has a result, and shows the order as it is then. A
+        repeated request shows it as it is by that time. If the order is still `pending_payment`, read the payment: it
+        has failed, needs the customer, or takes longer. The order stays, and can be paid with another card.
         """
         if body.payment is not UNSET:
             body.payment.check_allowed(call.caller)
+            if query.wait:
+                return await self._place_and_wait(call, body, query.wait)
         return await self._placement.place(call.command, call.caller.user_id, body)
+
+    async def _place_and_wait(self, call: Call, body: OrderInput, wait_s: int) -> Answer:
+        user_id = call.caller.user_id
+        await self._results.begin()
+        answer = await self._placement.place(call.command, user_id, body)
+        if answer.status != 201:
+            return answer
+        placed = _decode_body(answer.body)
+        if not placed.total:
+            return answer
+        key = part_key("payment", placed.id, 1)
+        found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, is_new=not answer.is_repeated)
+        shown = paid_body(placed, found[0]) if found is not None and not answer.is_repeated else None
+        if shown is None:
+            try:
+                shown = order_body((await self._order(call, placed.id))[0])
+            except kvstore.Unavailable:  # an error would tell the client that nothing has changed
+                return answer
+        return replace(answer, body=shown)
 
     @get("/v1/orders", {200: Page[OrderBody]}, access=Access.SIGNED_IN, problems=("forbidden",))
     async def list_orders(self, call: Call, query: OrderQuery) -> web.Response:
@@ -285,6 +325,10 @@ class OrderEndpoints:
         if record is None or order is None or not may_see(call.caller, order.user_id):
             raise no_order()
         return order, record.mod_revision
+
+
+def _has_result(payment: Payment, _: int) -> bool:
+    return payment.state not in AT_THE_PROVIDER
 
 
 def _shown(ship_to: ShipTo | None) -> PostalAddress | None:

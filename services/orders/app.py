@@ -90,15 +90,14 @@ def create_app(
         limit,
         settings.allowance,
     )
-    pictures, streams = Pictures(store, catalogue), Streams()
+    pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store)
     delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
     api.add(ProductApi(catalogue, ProductSearch(store), pictures), tag="Products")
     api.add(PictureApi(pictures), tag="Products")
     api.add(CategoryApi(Categories(store, catalogue)), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
     api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
-    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams)), tag="Orders")
-    results = PaymentResults(store)
+    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results), tag="Orders")
     api.add(PaymentEndpoints(orders, results), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     webhooks = WebhookEndpoints(store, settings.provider)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from services.contracts.orders import (
     EventBody,
@@ -106,6 +107,24 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
         return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None,
     )  # fmt: skip
     return encode(body)
+
+
+def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
+    """Return the body of an order just after its first payment has paid it, without a read of the order. `placed` is
+    its body when it was placed. Return None if the payment does not prove that this has happened.
+
+    Only a cancellation or another card can come in between and change the body, and both make the payment unwanted."""
+    if payment.captured != placed.total or payment.refunded or payment.is_unwanted:
+        return None
+    paid = replace(
+        placed,
+        state=OrderState.CONFIRMED,
+        payment_status=PaymentStatus.PAID,
+        authorised=payment.authorised,
+        captured=payment.captured,
+        expires_at=None,
+    )
+    return encode(paid)
 
 
 _PARTS: Final[dict[type[Part], type[Struct]]] = {

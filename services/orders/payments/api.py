@@ -161,7 +161,9 @@ class PaymentEndpoints:
             is_open = payment.state in AT_THE_PROVIDER or client_has(request, etag(revision))
             return not (is_open and may_see(caller, payment.user_id))
 
-        found = await self._results.read(request, caller.user_id, id, attempt, query.wait, is_enough)
+        found = await self._results.wait(
+            request, caller.user_id, part_key("payment", id, attempt), query.wait, is_enough
+        )
         if found is None or not may_see(caller, found[0].user_id):
             raise Problem("not_found", "There is no such payment, or you may not read it")
         return tagged_response(request, encode(part_body(found[0])), found[1])

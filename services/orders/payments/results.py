@@ -1,13 +1,14 @@
 """Lets requests wait for the result of a payment, so that clients need not poll.
 
-One watch of all payments serves all waiting requests of a process. So a request that waits costs the store one read.
-The watch begins with the first such request. If it fails, the requests are answered with what they have read.
+One watch of all payments serves all waiting requests of a process. So a request that waits costs the store one read, or
+none if it has written the payment itself. The watch begins with the first such request. If it fails, the requests stop
+waiting.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -15,13 +16,17 @@ import structlog
 from aiohttp import web
 
 import kvstore
-from services.orders.order.records import PAYMENTS, Payment, decode_payment, part_key
+from services.orders.order.records import PAYMENTS, Payment, decode_payment
+from services.shared.store.records import revision_of
 from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE
 
 WAIT_MAX_S: Final = 25  # many clients and proxies give up after 30 s
 WAITING_MAX: Final = 4_000  # per process; each needs a connection and some 20 KB
 WAITING_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
+# A result may pass in the watch before the request that wrote its payment has got the store's answer. So the newest
+# records are kept, some 2 MB. If a result is not among them any more, its request waits until its time is over.
+_RECENT_MAX: Final = 4096
 
 log = structlog.get_logger("services.orders")
 
@@ -47,6 +52,7 @@ class PaymentResults:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._waiters: dict[bytes, list[_Waiter]] = {}  # by the key of the payment
+        self._recent: OrderedDict[bytes, kvstore.Record | None] = OrderedDict()
         self._of_users: Counter[int] = Counter()
         self._count = 0
         # If the process may have few connections, most of them stay free for other requests.
@@ -54,38 +60,53 @@ class PaymentResults:
         self._watching: asyncio.Task[None] | None = None
         self._has_begun = asyncio.Event()  # the watch stands, or has failed
 
-    async def read(
+    async def begin(self) -> None:
+        """Return when the watch stands, or has failed. Call this before you write a payment for `wait`."""
+        if self._watching is None:
+            self._has_begun = asyncio.Event()
+            self._watching = asyncio.create_task(self._watch())
+            self._watching.add_done_callback(self._ended)
+        await self._has_begun.wait()
+
+    async def wait(
         self,
         request: web.Request,
         user_id: int,
-        order_id: int,
-        attempt: int,
+        key: bytes,
         wait_s: float,
         is_enough: Callable[[Payment, int], bool],
+        *,
+        is_new: bool = False,
     ) -> tuple[Payment, int] | None:
-        """Return a payment and its revision as soon as `is_enough` accepts them, or None if there is no such payment.
-        Return them as they are after `wait_s` seconds, or at once if too many requests wait. `user_id` is the caller.
-        Raises `kvstore.KvError`."""
-        key, state = part_key("payment", order_id, attempt), request.app[STATE]
+        """Return the payment with this key and its revision as soon as `is_enough` accepts them. Return them as they
+        are after `wait_s` seconds, or at once if too many requests wait. Return None if there is no such payment.
+        `user_id` is the caller. Raises `kvstore.KvError`.
+
+        `is_new`: the request has written the payment, after `begin`. Then it is not read, and the result is None if the
+        watch has not brought it."""
+        state = request.app[STATE]
         is_full = self._count >= self._count_max or self._of_users[user_id] >= WAITING_EACH_MAX
-        if not wait_s or is_full or state.stopping:
-            record = await self._store.get(key)
+        if not wait_s or is_full or state.stopping or (is_new and self._watching is None):
+            record = None if is_new else await self._store.get(key)
             return (decode_payment(record.value), record.mod_revision) if record is not None else None
         waiter = self._enter(key, user_id)
         timer = asyncio.get_running_loop().call_later(wait_s, waiter.give_up)
         state.in_flight -= 1  # it only waits, so it must not keep other requests out
         try:
-            await self._has_begun.wait()  # so no change after the read is missed
-            record = await self._store.get(key)
-            while record is not None:
-                if waiter.newest is not None and waiter.newest.mod_revision > record.mod_revision:
+            if is_new:
+                record = self._recent.get(key)
+            else:
+                await self.begin()  # so no change after the read is missed
+                if (record := await self._store.get(key)) is None:
+                    return None
+            while True:
+                if waiter.newest is not None and waiter.newest.mod_revision > revision_of(record):
                     record = waiter.newest
-                payment = decode_payment(record.value)
-                if waiter.is_over or is_enough(payment, record.mod_revision):
-                    return payment, record.mod_revision
+                found = (decode_payment(record.value), record.mod_revision) if record is not None else None
+                if waiter.is_over or (found is not None and is_enough(*found)):
+                    return found
                 waiter.woken.clear()
                 await waiter.woken.wait()
-            return None
         finally:
             state.in_flight += 1
             timer.cancel()
@@ -98,10 +119,6 @@ class PaymentResults:
             await asyncio.wait((self._watching,))
 
     def _enter(self, key: bytes, user_id: int) -> _Waiter:
-        if self._watching is None:
-            self._has_begun = asyncio.Event()
-            self._watching = asyncio.create_task(self._watch())
-            self._watching.add_done_callback(self._ended)
         waiter = _Waiter()
         self._waiters.setdefault(key, []).append(waiter)
         self._of_users[user_id] += 1
@@ -122,6 +139,9 @@ class PaymentResults:
             async with self._store.watch(prefix=PAYMENTS, deletes=False) as changes:
                 self._has_begun.set()
                 async for change in changes:
+                    self._recent[change.key] = change.record
+                    if len(self._recent) > _RECENT_MAX:
+                        self._recent.popitem(last=False)
                     for waiter in self._waiters.get(change.key, ()):
                         waiter.newest = change.record
                         waiter.woken.set()

@@ -482,7 +482,11 @@ def _nothing_there(rule: str = "") -> Problem:
 
 
 def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
+    has_default = not any(field.required for field in msgspec.structs.fields(kind))
+
     def read(request: web.Request) -> Query:
+        if has_default and not request.query_string:
+            return kind()
         given = request.query
         if len(given) != len(set(given)):
             raise Problem("invalid_parameter", "Each parameter may be sent once")

@@ -60,6 +60,21 @@ async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_answer(paid: Pa
     await is_clean(paid)
 
 
+async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:
+    async def is_shown(headers: dict[str, str], token: str, state: str) -> str:
+        answer = await paid.shop.orders.post(f"/v1/orders?wait={results.WAIT_MAX_S}", json=sale(token), headers=headers)
+        assert (answer.status, (await answer.json())["state"]) == (201, state)
+        assert await answer.json() == await paid.get(answer.headers["Location"])
+        return answer.headers["Location"]
+
+    once = paid.buyer.once()
+    path = await is_shown(once, "tok_ok", "confirmed")
+    await is_shown(paid.buyer.once(), "tok_declined", "pending_payment")
+    await paid.stop_workers()
+    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    assert await is_shown(once, "tok_ok", "cancelling") == path
+
+
 async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid: PaidShop) -> None:
     await problem(await paid.say(paid.buyer, "/v1/orders", sale(capture="manual")), 403, "forbidden")
     for token, state in (("tok_declined", "failed"), ("tok_requires_action", "requires_action")):
