@@ -113,7 +113,7 @@ def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
     """Return the body of an order just after its first payment has paid it, without a read of the order. `placed` is
     its body when it was placed. Return None if the payment does not prove that this has happened.
 
-    Only a cancellation or another card can come in between and change the body, and both make the payment unwanted."""
+    A cancellation may have come in between, but that makes the payment unwanted."""
     if payment.captured != placed.total or payment.refunded or payment.is_unwanted:
         return None
     paid = replace(

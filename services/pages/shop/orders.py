@@ -127,7 +127,7 @@ async def _after_paying(visit: Visit, order_id: int, attempt: int) -> str:
 
 async def _result(visit: Visit, order_id: int, attempt: int, *, was_at_bank: bool = False) -> PaymentState | None:
     """Return the state of a payment when it has a result, or after a few seconds. For a customer who comes from the
-    bank, `requires_action` is no result. Return None if the service does not tell."""
+    bank, also wait while it is `requires_action`. Return None if the service does not tell."""
     path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": _RESULT_WITHIN_S}
     with suppress(Refusal):  # the payment goes on without us, and the order's page shows it
         reply = await visit.orders.send("GET", path, parameters=wait)
