@@ -17,6 +17,9 @@ from __future__ import annotations
 from kvstore.client.client import Client
 from kvstore.client.lease import Lease
 from kvstore.client.lock import Election, Lock
+from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
+from kvstore.client.queue.jobs import Job, ParkedJob, Queue
+from kvstore.client.queue.worker import Worker
 from kvstore.client.sync import DualClient, SyncClient, SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.tls import tls_of
 from kvstore.client.transaction import Transaction
@@ -78,6 +81,7 @@ __all__ = [
     "AccessSecret",
     "Add",
     "AddResult",
+    "Again",
     "Append",
     "AppendResult",
     "BackupResult",
@@ -88,8 +92,12 @@ __all__ = [
     "DeleteResult",
     "DoneResult",
     "Election",
+    "Ending",
     "Event",
     "InternalError",
+    "Job",
+    "JobLost",
+    "JobRun",
     "Kept",
     "KvError",
     "Lease",
@@ -101,9 +109,12 @@ __all__ = [
     "Operation",
     "OperationResult",
     "OutcomeUnknown",
+    "Park",
+    "ParkedJob",
     "PeerStatus",
     "Put",
     "PutResult",
+    "Queue",
     "Range",
     "RangeResult",
     "Record",
@@ -121,6 +132,7 @@ __all__ = [
     "TxnResult",
     "Unavailable",
     "Watch",
+    "Worker",
     "absent",
     "accept_tls",
     "append_key",

@@ -95,9 +95,10 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "More than 2 % of the requests to {{ $labels.service }} fail"
+      # Each worker has its own share of the jobs, so the latest one counts.
       # Without any worker, nothing is paid, and no worker can say so. So the missing lag counts as well.
       - alert: ShopJobsLate
-        expr: min(jobs_lag_seconds{service="worker"}) > 120 or absent(min(jobs_lag_seconds{service="worker"}))
+        expr: max(jobs_lag_seconds{service="worker"}) > 120 or absent(max(jobs_lag_seconds{service="worker"}))
         for: 1m
         labels: {severity: page}
         annotations:

@@ -40,6 +40,11 @@ class Refused(KvError):
 
     default_code = "invalid_request"
 
+    @property
+    def is_passing(self) -> bool:
+        """True if the cause is not in the request, and may end by itself. For example, the store is full."""
+        return self.code in _PASSING_CODES
+
 
 class Unavailable(KvError):
     """The request did not take effect. The same request may succeed later."""
@@ -154,6 +159,9 @@ UNAVAILABLE_CODES = frozenset(
         "lock_lost",  # the lease of the lock has ended
         "upgrade_pending",  # not all members understand this feature yet
     }
+)
+_PASSING_CODES = frozenset(
+    {"conflict", "revision_compacted", "quota_exceeded", "too_many_leases", "too_many_sessions", "wrong_cluster"}
 )
 UNKNOWN_CODES = frozenset({"outcome_unknown"})
 STARTUP_CODES = frozenset(

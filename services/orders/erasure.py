@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final
 
 import kvstore
+from kvstore import JobRun
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.order.draft import Draft
@@ -30,7 +31,6 @@ from services.shared.store.owners import Service
 from services.shared.store.records import read_values
 from services.shared.web.audit_api import AuditPages
 from services.shared.work import jobs
-from services.shared.work.jobs import JobRun
 
 # The subject of this job is the id of the user. An order that is still under way keeps its address until it ends, or
 # until the moment `by_ms` (an argument) at the latest.

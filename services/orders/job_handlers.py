@@ -24,6 +24,7 @@ import structlog
 from msgspec import Struct
 
 import kvstore
+from kvstore import Again, Job, JobRun, Park
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, PaymentState, RefundState
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
@@ -55,8 +56,7 @@ from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.web.tracing import call, join, traceparent
 from services.shared.work import jobs
-from services.shared.work.jobs import UNREADABLE, Again, Job, JobRun, Park
-from services.shared.work.worker import STORE_REFUSED, Handler
+from services.shared.work.worker import Handler, Worker
 
 # Reason codes of jobs that are tried again or parked. docs/orders.md lists them.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
@@ -76,10 +76,11 @@ PARK_REASONS: Final = {
     VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
     "contended": "Others kept changing the order. Retry.",
     "mailer_failed": "The mailer accepts no mail. Retry when it works again.",
-    STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
-    UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all workers,"
-    " then retry.",
-    "unknown_kind": "No worker knows this kind of job. Perhaps all have an older version. Upgrade them, then retry.",
+    Worker.STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
+    Worker.UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all"
+    " workers, then retry.",
+    Worker.UNKNOWN_KIND: "No worker knows this kind of job. Perhaps all have an older version. Upgrade them, then"
+    " retry.",
 }
 
 # Each poll fails only if somebody changed the order while the provider was asked about the charge.

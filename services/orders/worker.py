@@ -29,9 +29,10 @@ from services.shared.web.connections import outgoing, raise_descriptor_limit
 from services.shared.web.in_flight import STATE
 from services.shared.web.metrics import Metrics
 from services.shared.web.runner import ServiceRunner
-from services.shared.web.serve import check_host, listening
+from services.shared.web.serve import check_host, collect_garbage_seldom, listening
+from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
-from services.shared.work.worker import INTERNAL, PAUSE_S, Worker
+from services.shared.work.worker import PAUSE_S, Worker
 
 log = structlog.get_logger("services.worker")
 
@@ -45,7 +46,7 @@ class Listener(Struct, frozen=True):
 
 
 def run_worker(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None = None) -> None:
-    """Work until SIGTERM or SIGINT. The worker's claims end with its lease; then another worker continues its
+    """Work until SIGTERM or SIGINT. Then the worker ends its lease, and other workers continue its
     unfinished jobs. Raises `CannotServe`, and ValueError if `endpoints` is malformed."""
     if listener is not None:
         check_host(listener.host, listener.insecure)
@@ -58,13 +59,13 @@ async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Li
     async with (
         connect_service(endpoints, Service.ORDERS) as store,
         clock_compared(store),
-        aiohttp.ClientSession(connector=outgoing()) as session,
+        aiohttp.ClientSession(connector=outgoing(limit=0)) as session,  # the worker bounds its jobs
         AsyncExitStack() as stack,
     ):
         jobs = OrderJobs(store, open_provider(session))
         registry = CollectorRegistry()
-        metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, INTERNAL})
-        worker = Worker(store, Service.ORDERS, jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
+        metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL})
+        worker = Worker(store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
         app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
@@ -77,6 +78,7 @@ async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Li
 
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop)
+        collect_garbage_seldom()
         log.info("working", pid=os.getpid())
         await asyncio.wait((working,))
         beginning.cancel()

@@ -29,6 +29,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from kvstore import JobRun
 from services.contracts import events
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
@@ -41,7 +42,6 @@ from services.shared.web.audit_api import AuditPages
 from services.shared.web.paging import PageQuery
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
-from services.shared.work.jobs import JobRun
 from services.users.audit_log import OPERATOR, Action, ActivityBody, read_activity
 from services.users.credentials import Credentials, read_user, wrong_password
 from services.users.email_index import email_key, remove_email

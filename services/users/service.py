@@ -20,6 +20,7 @@ from services.shared.store.records import write
 from services.shared.web.audit_api import AuditPages
 from services.shared.web.limits import Allowance
 from services.shared.web.tokens import Audience, Role, Tokens
+from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.users.accounts import Accounts
 from services.users.address_list import PostalAddresses
@@ -40,6 +41,7 @@ from services.users.signing_keys import SigningKeys, rotate
 from services.users.throttle import Throttle
 
 MAIL_DIRECTORY = "data/mail"
+_JOBS_AT_ONCE = 32  # of each kind. A mail server accepts only some dozen connections from one sender
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -84,7 +86,8 @@ class UserService:
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
         mailing = Mailing(store, settings.mailer, throttle, clock_ms)
-        self.worker = Worker(store, Service.USERS, {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity})
+        handlers = {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}
+        self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)
 
 
 async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:

@@ -50,7 +50,7 @@ QUIET_WITHIN_S = 420.0
 CONFIRMED_WITHIN_S = 60.0
 AUDIT_WITHIN_S = 300.0
 HEAL_WITHIN_S = 20.0
-# A killed user service holds its claim for 10 s, a delivery pauses for 5 s, and a process learns of a mark in 10 s.
+# A killed user service holds its jobs for 5 s, a delivery pauses for 5 s, and a process learns of a mark in 10 s.
 ARRIVED_WITHIN_S = 60.0
 # The least that a campaign of ten minutes must see. For other durations it is in proportion.
 ORDERS_PER_MINUTE = 200
@@ -479,19 +479,17 @@ async def under_way(stores: Stores) -> list[str]:
     now = now_ms()
     found = []
     for service, store in stores.items():
-        async for record in store.scan(prefix=jobs.jobs_of(service)):
-            job = jobs.read_job(record)
+        async for record in store.scan(prefix=jobs.queue_of(service).jobs_prefix):
+            job = jobs.queue_of(service).read(record)
             assert job is not None, f"{record.key!r} is not a job"
             if job.due_ms <= now or job.attempt:
                 found.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
-        async for record in store.scan(prefix=jobs.claims_of(service), keys_only=True):
-            found.append(record.key.decode())
     return found
 
 
 async def _parked(stores: Stores) -> dict[str, int]:
     counts: Counter[str] = Counter()
     for service, store in stores.items():
-        async for record in store.scan(prefix=jobs.parked_of(service)):
-            counts[jobs.read_parked(service, record).code] += 1
+        async for record in store.scan(prefix=jobs.queue_of(service).parked_prefix):
+            counts[jobs.queue_of(service).read_parked(record).code] += 1
     return dict(counts)

@@ -30,6 +30,7 @@ from services.shared.web import tokens as access_tokens
 from services.shared.web.app import METRICS
 from services.shared.web.runner import ServiceRunner
 from services.shared.web.tokens import Audience, Role
+from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.tools.audit.run import Report, audit
 from services.tools.sandbox_psp.process import sandbox
@@ -99,7 +100,7 @@ class FuzzedShop:
             workers_store = as_program(store, "worker")
             jobs = OrderJobs(workers_store, open_provider(session))
             working = asyncio.create_task(
-                Worker(workers_store, Service.ORDERS, jobs.handlers, also_parked=jobs.also_parked).run()
+                Worker(workers_store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked).run()
             )
             stack.push_async_callback(_stop, working)
             await self._open_accounts(store)

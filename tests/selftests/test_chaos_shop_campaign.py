@@ -109,14 +109,9 @@ async def _is_under_way(store: kvstore.Client) -> None:
     assert await under_way(stores) == []  # that job is not due yet
     await store.txn(success=[jobs.put(Service.USERS, "mail", "1-1")])
     assert await under_way(stores) == ["mail 1-1, attempt 0 []"]
-    (record,) = (await store.range(prefix=jobs.jobs_of(Service.USERS))).records
-    job = jobs.read_job(record)
-    assert job is not None
-    async with store.lease(5.0) as lease:
-        run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
-        assert run is not None
-        assert len(await under_way(stores)) == 2
-        await run.again("mailer_away", 3600.0)
+    (record,) = (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records
+    failed = kvstore.Job("mail", "1-1", later_ms, 1, attempt=1, code="mailer_away")
+    await store.txn(success=[kvstore.Delete(record.key), jobs.queue_of(Service.USERS).write(failed)])
     assert await under_way(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
 
 

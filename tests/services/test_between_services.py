@@ -43,6 +43,7 @@ from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
+from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
 from tests.services.shared.events.test_delivery import running as delivering
@@ -93,7 +94,9 @@ async def stop_orders(shop: Shop) -> int:
 
 
 async def jobs_to_forget(store: kvstore.Client) -> list[str]:
-    found = (jobs.decode_job(one.value) for one in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records)
+    found = (
+        decode_job(one.value) for one in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+    )
     return [job.subject for job in found if job.kind == FORGET_CUSTOMER]
 
 

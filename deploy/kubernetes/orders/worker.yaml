@@ -1,5 +1,5 @@
 # The workers of the order service. The secret `worker` has KVSTORE_URL, and what your payment provider needs.
-# If a worker ends, another one continues its jobs within ten seconds.
+# If a worker ends, another one continues its jobs within about six seconds.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

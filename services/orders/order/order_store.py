@@ -5,7 +5,7 @@ starts again.
 
 - `change` is for commands of people. The transaction also writes the command's idempotency record and, for commands of
   staff, an entry in the audit log.
-- `finish` is for durable jobs. The transaction also deletes the job and its claim.
+- `finish` is for durable jobs. The transaction also deletes the job.
 - `apply` is for other changes.
 
 Each of them joins the trace of the sale, with the jobs and events that it writes.
@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Concatenate, Final, ParamSpec
 
 import kvstore
+from kvstore import Again, JobRun
 from services.orders.catalogue.records import on_hand_key
 from services.orders.order.bodies import order_body, part_body
 from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
@@ -32,7 +33,6 @@ from services.shared.store.ids import now_ms
 from services.shared.store.records import encode, read_keys
 from services.shared.web import tracing
 from services.shared.web.tokens import Caller
-from services.shared.work.jobs import Again, JobRun
 
 # An attempt fails only if somebody else changed the same order in between: its customer, staff, or a worker.
 ATTEMPTS_MAX: Final = 8
@@ -146,7 +146,7 @@ class OrderStore:
         self, run: JobRun, order_id: int, decide: Callable[[Draft], object], known: FullOrder | None = None
     ) -> None:
         """Change an order and end a job, in one transaction. The arguments are those of `apply`. Raises `Again` and
-        `ClaimLost`."""
+        `JobLost`."""
         if not await self.apply(order_id, decide, run.finish, known):
             await run.finish()
 

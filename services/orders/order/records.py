@@ -13,7 +13,7 @@
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
-| `job/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
+| `job/…`, `worker/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
 
 The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
 digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,

@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
+from kvstore import JobRun
 from services.contracts.states import OrderState
 from services.orders.order.draft import PAYMENT_JOB, payment_subject
 from services.orders.order.records import STATE_INDEX, decode_order, order_key
@@ -24,7 +25,6 @@ from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import read_values
 from services.shared.work import jobs
-from services.shared.work.jobs import JobRun
 
 RECONCILE_JOB: Final = "reconcile"
 # The subjects of the two jobs. (Orders in other states have a payment in progress, or none. A payment in progress has

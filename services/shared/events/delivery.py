@@ -21,11 +21,9 @@ import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 import kvstore
+from kvstore import JobRun
 from services.shared.events.log import EventLog, moment_ms
 from services.shared.events.records import (
-    DELIVER_JOB,
-    FORGET_JOB,
-    QUEUE,
     Progress,
     SubscriberKeys,
     Subscription,
@@ -42,9 +40,10 @@ from services.shared.store.owners import from_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_keys, revision_of
 from services.shared.work import jobs
-from services.shared.work.jobs import JobRun
-from services.shared.work.worker import PAUSE_S, POLL_EVERY_S, Handler, Worker
+from services.shared.work.jobs import DELIVER_JOB, FORGET_SUBSCRIBER_JOB
+from services.shared.work.worker import PAUSE_S, Handler, Worker
 
+POLL_EVERY_S: Final = 2.0  # the longest pause between two polls. It finds a round whose job was dropped
 _GATHER_S: Final = 0.02  # between two polls, so that a busy shop has large rounds and not many
 MEASURE_EVERY_S: Final = 15.0  # as often as Prometheus asks
 PING_EVERY_S: Final = 5.0  # a subscriber that was restored lacks its events for this long
@@ -92,6 +91,7 @@ class Delivery:
         self.clock_ms = clock_ms
         self._store = store
         self._service = events.service
+        self._queue = jobs.queue_of(events.service, DELIVER_JOB)
         self._configured = {one.name: one for one in subscribers}
         self._names: list[str] = []  # of all that get webhooks, as the last poll has found them
         self._is_needed = asyncio.Event()
@@ -151,16 +151,16 @@ class Delivery:
             group.create_task(_repeat(partial(self._measure, lag, sent, set()), MEASURE_EVERY_S))
             async with webhook_session(self.allowed) as guarded, webhook_session(EVERYWHERE) as trusting:
                 deliver = partial(self._deliver, guarded, trusting, sent)
-                handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_JOB: self._forget}
+                handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_SUBSCRIBER_JOB: self._forget}
                 async with asyncio.TaskGroup() as sending:
-                    sending.create_task(_repeat(Worker(self._store, self._service, handlers, queue=QUEUE).run, PAUSE_S))
+                    sending.create_task(_repeat(Worker(self._store, self._queue, handlers).run, PAUSE_S))
                     for one in self._configured.values():
                         sending.create_task(_repeat(partial(self._ping, trusting, sent, one), PING_EVERY_S))
 
     async def _start_rounds(self) -> None:
         """Write a job for each subscriber that has something to get. Then wait until that may have changed."""
         subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
-        queue = jobs.jobs_of(self._service, QUEUE)
+        queue = self._queue.jobs_prefix
         found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
         if await self.events.move_stray(self._store, found.ranges[3].records):  # it hides the newest event
             return
@@ -175,7 +175,7 @@ class Delivery:
         for name in self._names:
             key = SubscriberKeys(self._service, name).progress
             progress = _progress_in(known.get(key))
-            job = jobs.put(self._service, DELIVER_JOB, name, queue=QUEUE, once=True, traceparent="")
+            job = jobs.put(self._service, DELIVER_JOB, name, once=True, traceparent="")
             if job.key in known:
                 continue
             has_new = last is not None and last.sequence > progress.cursor

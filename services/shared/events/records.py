@@ -29,10 +29,6 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.store.sealing import Personal, outline
 
-QUEUE: Final = "events"
-DELIVER_JOB: Final = "deliver"
-FORGET_JOB: Final = "forget-subscriber"
-
 
 class Subscription(Struct, frozen=True, tag_field="v", tag=1):
     """A third service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs these, and

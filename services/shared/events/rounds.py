@@ -39,7 +39,6 @@ from services.shared.events.records import Progress, SubscriberKeys, Undelivered
 from services.shared.events.sending import Sent
 from services.shared.store.ids import timestamp
 from services.shared.store.records import encode, read_ranges
-from services.shared.work.jobs import backoff_s
 
 RETRIES_S: Final = 3 * 24 * 3600  # a long weekend
 _RETRY_PAUSE_MAX_S: Final = 3600
@@ -53,6 +52,7 @@ _SUBJECTS_MAX: Final = 50
 _BYTES_MAX: Final = 512 * 1024
 _SCANNED_MAX: Final = 1000  # for a configured subscriber: it needs no writes, and many events may be outdated
 ROUND_S: Final = 5.0  # no request begins after this time. If the process dies, the events of a round are sent again
+_FIRST_PAUSE_S: Final = 0.5  # the usual cause is a restart. The pause doubles up to `_PAUSE_S`
 _PAUSE_S: Final = 5.0
 
 AFTER_HEADER: Final = "Webhook-After"
@@ -111,7 +111,7 @@ async def round_in_order(
             return Outcome(_rewound(progress, last, clock_ms()), [], counts)
         else:
             counts["failed"] += 1
-            until_ms = clock_ms() + int(1000 * min(_PAUSE_S, backoff_s(progress.failures)))
+            until_ms = clock_ms() + int(1000 * min(_PAUSE_S, _FIRST_PAUSE_S * 2 ** min(progress.failures, 32)))
             failed = replace(progress, paused_until_ms=until_ms, failure=sent.failure, failures=progress.failures + 1)
             return Outcome(failed, [], counts)
         if time.monotonic() >= ends_s:

@@ -24,8 +24,6 @@ from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event, EventId, sequence_of
 from services.shared.events.log import end_of_revision
 from services.shared.events.records import (
-    FORGET_JOB,
-    QUEUE,
     Progress,
     SubscriberKeys,
     Subscription,
@@ -244,7 +242,7 @@ class Subscriptions:
             writes: list[kvstore.Operation] = [
                 kvstore.Delete(stored.keys.subscription),
                 kvstore.Delete(stored.keys.progress),
-                jobs.put(self._service, FORGET_JOB, str(number), queue=QUEUE),
+                jobs.put(self._service, jobs.FORGET_SUBSCRIBER_JOB, str(number)),
             ]
             change = Change(before=_recorded(stored.subscription))
             return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], writes, change=change)

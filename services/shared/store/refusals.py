@@ -16,7 +16,7 @@ STORE_FULL: Final = "store_full"
 # all clients asked every second, they would only add load.
 _FULL_RETRY_AFTER_S: Final = 30
 
-# The code of the refusal, and the code of the problem.
+# The code of each refusal that `is_passing`, and the code of the problem.
 _PASSING: Final = {
     "conflict": "contended",
     "revision_compacted": "contended",  # a request that reads in parts was too slow
@@ -27,11 +27,6 @@ _PASSING: Final = {
 }
 # A request or a job that meets a lost lease is tried again with new ones (`leases.py`). Here, that has failed as well.
 _OF_LEASES: Final = dict.fromkeys(("lease_not_found", "lease_full"), "store_unavailable")
-
-
-def is_passing(refusal: kvstore.Refused) -> bool:
-    """Return whether the same request can succeed later, although nobody corrects anything."""
-    return refusal.code in _PASSING
 
 
 def problem_of(refusal: kvstore.Refused) -> Problem | None:

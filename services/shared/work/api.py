@@ -9,6 +9,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 import kvstore
+from kvstore import Job, ParkedJob
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt
 from services.shared.store.ids import Timestamp, timestamp
@@ -17,7 +18,7 @@ from services.shared.store.records import body_of, encode
 from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, get, post
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
-from services.shared.work.jobs import Job, ParkedJob, given_back, jobs_of, parked_key, parked_of, read_parked
+from services.shared.work.jobs import queue_of
 from services.shared.work.waiting import due, run_now, waiting
 
 JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
@@ -72,8 +73,9 @@ class WorkEndpoints:
 
         A parked job is background work that failed and needs a person. Ordered by kind and subject.
         """
-        page = await page_of(self._store, parked_of(self._service), query)
-        return json_response(encode(page.showing(_body(read_parked(self._service, record)) for record in page.data)))
+        queue = queue_of(self._service)
+        page = await page_of(self._store, queue.parked_prefix, query)
+        return json_response(encode(page.showing(_body(queue.read_parked(record)) for record in page.data)))
 
     @post("/v1/parked-jobs/{kind}/{subject}/retry", {200: ParkedJobBody}, access=Access.STAFF, idempotent=True)
     async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Answer:
@@ -83,8 +85,9 @@ class WorkEndpoints:
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            record = await self._store.get(parked_key(self._service, kind, subject))
-            change = given_back(self._service, record) if record is not None else None
+            queue = queue_of(self._service, kind)
+            record = await self._store.get(queue.parked_key(kind, subject))
+            change = queue.unpark(record) if record is not None else None
             if change is None:
                 raise Problem("not_found", "There is no such parked job, or this version cannot read it")
             parked, compare, success = change
@@ -99,7 +102,7 @@ class WorkEndpoints:
         Workers usually take a job within a moment. If `due_since` is long ago, no worker runs, or there are too few.
         """
         found, has_more = await due(self._store, self._service)
-        since = timestamp(min(max(job.due_ms, job.created_ms) for job in found)) if found else None
+        since = timestamp(min(job.due_since_ms for job in found)) if found else None
         return json_response(encode(DueJobsBody(len(found), has_more, since)))
 
     @get("/v1/waiting-jobs", {200: Page[WaitingJobBody]}, access=Access.STAFF)
@@ -109,9 +112,9 @@ class WorkEndpoints:
         A waiting job is background work that failed and will be tried again. The next one comes first. A page may have
         fewer jobs than `limit`, or none, though more follow. `has_more` tells.
         """
-        queue = jobs_of(self._service)
-        found = await waiting(self._store, self._service, queue + after_cursor(query.starting_after), query.limit)
-        cursor = cursor_of(found.last.removeprefix(queue)) if found.last else None
+        after = after_cursor(query.starting_after).removesuffix(b"\0")
+        found = await waiting(self._store, self._service, after, query.limit)
+        cursor = cursor_of(found.last) if found.last else None
         page = Page([_waiting_body(job) for job in found.jobs], cursor is not None, cursor)
         return json_response(encode(page))
 

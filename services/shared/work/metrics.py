@@ -12,7 +12,8 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from services.shared.work.jobs import Ending
+import kvstore
+from kvstore import Ending
 
 _OTHER: Final = "(other)"
 _INTERRUPTED: Final = "interrupted"
@@ -28,17 +29,19 @@ class WorkMetrics:
         self._ended = Counter(
             "jobs_ended",
             "Attempts by outcome: finished, retried (it is tried again later), parked (it needs a person), dropped "
-            "(another job does the same work), interrupted (the store was away, or the claim was lost).",
+            "(another job does the same work), interrupted (the store was away, or the job was lost).",
             ("kind", "outcome", "code"),
             registry=registry,
         )
         self._running = Gauge("jobs_running", "Attempts under way.", registry=registry)
-        lag = Gauge("jobs_lag_seconds", "How late the oldest job that is due is; 0 if none is due.", registry=registry)
-        lag.set_function(self._lag_s)
-        self._lost = Counter(
-            "worker_leases_lost", "How often the worker lost its lease, and so its claims.", registry=registry
+        self._lag = Gauge(
+            "jobs_lag_seconds", "How late the oldest job that is due is; 0 if none is due.", registry=registry
         )
-        self._oldest_due_ms: int | None = None
+        self._lost = Counter(
+            "worker_leases_lost",
+            "How often the worker lost its lease, and so its share of the jobs.",
+            registry=registry,
+        )
         # Begin with zeros: an alert looks for an increase, and would not see the change from no value to 1.
         for kind in sorted({*self._kinds, _OTHER}):
             self._taken.labels(kind)
@@ -53,31 +56,25 @@ class WorkMetrics:
     def ended(self, kind: str, ending: Ending, code: str) -> None:
         """Count the end of an attempt. `code` is the reason, or empty if the job is finished."""
         self._running.dec()
-        self._count(kind, ending, code)
+        known = code if not code or code in self._codes else _OTHER
+        self._ended.labels(self._kind(kind), ending, known).inc()
 
     def cut_off(self, kind: str) -> None:
         """Count an attempt whose outcome is not known, instead of calling `ended`."""
         self._running.dec()
         self._ended.labels(self._kind(kind), _INTERRUPTED, "").inc()
 
-    def parked_unread(self, kind: str, code: str) -> None:
-        """Count a job that was parked without an attempt, because it could not be read."""
-        self._count(kind, Ending.PARKED, code)
-
     def lease_lost(self) -> None:
         self._lost.inc()
 
-    def oldest_due(self, due_ms: int | None) -> None:
-        """Set the time at which the oldest due job was due, or None if no job is due."""
-        self._oldest_due_ms = due_ms
+    def follow(self, worker: kvstore.Worker) -> None:
+        """Take the lag from this worker. It also grows while the store is away: the last known job stays due."""
 
-    def _count(self, kind: str, ending: Ending, code: str) -> None:
-        known = code if not code or code in self._codes else _OTHER
-        self._ended.labels(self._kind(kind), ending, known).inc()
+        def lag_s() -> float:
+            due_ms = worker.oldest_due_ms
+            return 0.0 if due_ms is None else max(0.0, time.time() - due_ms / 1000)
+
+        self._lag.set_function(lag_s)
 
     def _kind(self, kind: str) -> str:
         return kind if kind in self._kinds else _OTHER
-
-    def _lag_s(self) -> float:
-        """Return the lag in seconds. It also grows while the store is away, because the last known job stays due."""
-        return max(0.0, time.time() - self._oldest_due_ms / 1000) if self._oldest_due_ms is not None else 0.0

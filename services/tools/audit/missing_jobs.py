@@ -9,9 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
+import kvstore
 from services.orders.job_handlers import PARK_REASONS
 from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB, ROUNDS
-from services.shared.work.jobs import decode_job, decode_parked
+from services.shared.store.owners import Service
+from services.shared.work.jobs import queue_of
 from services.tools.audit.findings import Difference, declare
 from services.tools.audit.money import waits
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
@@ -19,8 +23,11 @@ from services.tools.audit.view import View
 
 UNFINISHED: Final = ("created", "authorising", "unknown", "requires_action", "capturing", "voiding")
 UNDECIDED: Final = ("authorising", "unknown", "requires_action", "voiding")
-JOBS: Final = b"orders/job/"
-PARKED: Final = b"orders/parked/"
+_QUEUE: Final = queue_of(Service.ORDERS)
+JOBS: Final = _QUEUE.jobs_prefix
+PARKED: Final = _QUEUE.parked_prefix
+_decode_job = msgspec.json.Decoder(kvstore.Job).decode
+_decode_parked = msgspec.json.Decoder(kvstore.ParkedJob).decode
 
 PARKED_REASON: Final = declare(
     "parked_reason", "Each parked job has a reason from the documented list, and none has the reason `internal`."
@@ -86,15 +93,15 @@ async def read_jobs(view: View) -> DurableJobs:
     """Read and check all jobs."""
     due: set[str] = set()
     async for record in view.scan(JOBS):
-        job = view.decode(decode_job, record)
+        job = view.decode(_decode_job, record)
         if job is not None:
             due.add(f"{job.kind}/{job.subject}")
-            expected = f"orders/job/{job.due_ms:016d}/{job.kind}/{job.subject}"
+            expected = _QUEUE.key(job.kind, job.subject, job.due_ms).decode()
             if record.key != expected.encode():
                 view.findings.add(JOB_KEY, record.key, expected, record.key.decode(errors="replace"))
     parked: set[str] = set()
     async for record in view.scan(PARKED):
-        entry = view.decode(decode_parked, record)
+        entry = view.decode(_decode_parked, record)
         if entry is not None:
             parked.add(f"{entry.job.kind}/{entry.job.subject}")
             if entry.code not in PARK_REASONS:

@@ -29,6 +29,7 @@ from services.users.passwords import Passwords
 from services.users.service import Settings, UserService
 from services.users.sessions import Granted
 from services.users.throttle import Throttle
+from tests.services.helpers.job_runs import run_of
 from tests.services.helpers.shop import PASSWORD, Outbox
 from tests.services.helpers.transcript import Transcript, changed_fields
 
@@ -93,9 +94,8 @@ class AccountStory(Transcript):
 
     async def _work(self) -> None:
         sent = len(self.outbox.mails)
-        for record in (await self._store.range(prefix=jobs.jobs_of(Service.USERS))).records:
-            run = await jobs.JobRun.claim(self._store, jobs.decode_job(record.value), record.mod_revision, 0)
-            assert run is not None
+        for record in (await self._store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
+            run = run_of(self._store, Service.USERS, record)
             await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._mailing.handle)(run)
         for mail in self.outbox.mails[sent:]:
             self.effect("mail:", mail.kind, "to", mail.to)

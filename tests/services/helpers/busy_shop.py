@@ -65,8 +65,9 @@ def take_snapshot() -> Snapshot:
                 charges = await paid.books.charges()
                 refunds = await paid.books.refunds()
                 records = {record.key: record.value async for record in store.scan(b"\0", b"")}
-        claims = [key for key in records if key.startswith(b"orders/claim/")]
-        return Snapshot({key: value for key, value in records.items() if key not in claims}, charges, refunds, orders)
+        return Snapshot(
+            {key: value for key, value in records.items() if b"/worker/" not in key}, charges, refunds, orders
+        )
 
     return asyncio.run(run())
 

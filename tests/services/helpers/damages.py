@@ -13,6 +13,8 @@ import kvstore
 from services.orders.order.records import ADDRESSES
 from services.orders.payments.provider import Charge, ChargeEntry, RefundEntry
 from services.shared.store.ids import now_ms, order_number
+from services.shared.store.owners import Service
+from services.shared.work.jobs import queue_of
 from services.tools.audit.between_services import OVERDUE_MS
 from services.tools.audit.run import Report, audit
 from services.users.records import EVENTS, ErasedUser, encode
@@ -442,7 +444,7 @@ async def attention_for_nothing(it: Damaged) -> str:
 @damage("forgotten_expiry")
 async def an_order_without_a_job_for_its_expiry(it: Damaged) -> str:
     order = await it.read(it.order("placed"))
-    await it.delete(f"orders/job/{order['expires_ms']:016d}/expire/{order['id']}")
+    await it.delete(queue_of(Service.ORDERS).key("expire", str(order["id"]), order["expires_ms"]).decode())
     return it.order("placed")
 
 

@@ -23,6 +23,7 @@ from services.shared.store.idempotency import Answer, Prepare
 from services.shared.store.owners import Service
 from services.shared.web.tokens import Caller, Role
 from services.shared.work import jobs
+from tests.services.helpers.job_runs import decode_job, run_of
 from tests.services.helpers.transcript import Transcript, changed_fields
 from tests.services.orders.order_shelf import Shelf
 
@@ -123,16 +124,15 @@ class OrderStory(Transcript):
         store.write([kvstore.Delete(key) for key in older])
         before = self._order(), dict(store.records)
         store.write([put])
-        run = await jobs.JobRun.claim(store, jobs.decode_job(put.value), store.revision, 0)
-        assert run is not None
+        run = run_of(store, Service.ORDERS, store.records[put.key])
         self._answers = list(answers)
         handlers = OrderJobs(store, cast(Any, self))
         try:
             await handlers.handlers[kind](run)
-        except jobs.Again as again:
+        except kvstore.Again as again:
             self.effect("again:", again.code, "later" if again.after_s is None else f"in {again.after_s} s")
             await run.finish()
-        except jobs.Park as park:
+        except kvstore.Park as park:
             self.effect("parked:", park)
             await run.finish(*await handlers.also_parked(run.job, park.code))
         assert run.is_ended
@@ -170,8 +170,8 @@ class OrderStory(Transcript):
                 event = decode_event(new[key].value)
                 assert (event.order_id, event.at_ms, event.actor) == (ORDER_ID, self.now_ms, actor)
                 events.append(f"{event.seq} {event.type} {event.data or ''}".strip())
-            elif key.startswith(jobs.jobs_of(Service.ORDERS)):
-                job = jobs.decode_job((new.get(key) or old[key]).value)
+            elif key.startswith(jobs.queue_of(Service.ORDERS).jobs_prefix):
+                job = decode_job((new.get(key) or old[key]).value)
                 when = "dropped" if key not in new else "once" if job.once else f"at {job.due_ms}"
                 others.append(f"job {job.kind} {job.subject} {when}")
             elif key.startswith((b"orders/stock/", b"orders/order-address/", b"orders/order-attention/")):

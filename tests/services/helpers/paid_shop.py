@@ -24,6 +24,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
 from services.shared.work import jobs
+from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.tools.sandbox_psp import failures
 from services.tools.sandbox_psp.process import sandbox
@@ -107,7 +108,12 @@ class PaidShop:
         store = as_program(self._store, "worker")
         work = OrderJobs(store, self.provider)
         self.worker = Worker(
-            store, Service.ORDERS, work.handlers, lease_s=2.0, chance=random.Random(seed), also_parked=work.also_parked
+            store,
+            queue_of(Service.ORDERS),
+            work.handlers,
+            lease_s=2.0,
+            chance=random.Random(seed),
+            also_parked=work.also_parked,
         )
         return asyncio.create_task(self.worker.run())
 

@@ -25,6 +25,7 @@ from hypothesis.stateful import (
 )
 
 import kvstore
+from kvstore import Job
 from services.contracts.orders import CaptureMode, LineItem
 from services.contracts.states import OrderState
 from services.orders import erasure
@@ -39,12 +40,12 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.shared.work.jobs import Job, decode_job
 from services.tools.audit import orders as _declares_the_checks  # noqa: F401
 from services.tools.audit.findings import Findings
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, number_of, state_index_key
 from services.tools.audit.stock import PRODUCT_CHECKS, ProductStock, Promised
+from tests.services.helpers.job_runs import decode_job, write_of
 from tests.services.orders.order_events import checked_operations
 from tests.services.orders.order_shelf import Account, Bank, Shelf
 
@@ -534,7 +535,8 @@ class OrderRules(RuleBasedStateMachine):
         operations = checked_operations(draft)
         written = {one.key if isinstance(one, kvstore.Put) else one.start for one in operations
                    if isinstance(one, kvstore.Put | kvstore.Delete)}  # fmt: skip
-        self.shelf.write([*operations, *([] if job.key in written else [kvstore.Delete(job.key)])])
+        key = write_of(job).key
+        self.shelf.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
 
     # --- late answers about an old state of a payment -----------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from kvstore import Job
 from services.orders import erasure
 from services.orders.erasure import ADDRESS_ERASED, FORGET_CUSTOMER
 from services.orders.order.records import Order, address_key, decode_order, order_key
@@ -18,9 +19,9 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.shared.work.jobs import Job, read_job
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
+from tests.services.helpers.job_runs import write_of
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import PASSWORD, problem
 
@@ -52,8 +53,8 @@ async def has_address(paid: PaidShop, order: dict[str, Any]) -> bool:
 
 
 async def jobs_of(paid: PaidShop) -> list[Job]:
-    records = (await paid.shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
-    found = [job for record in records if (job := read_job(record)) is not None]
+    records = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+    found = [job for record in records if (job := jobs.queue_of(Service.ORDERS).read(record)) is not None]
     return [job for job in found if job.kind == FORGET_CUSTOMER]
 
 
@@ -283,7 +284,7 @@ async def test_one_unfinished_order_is_enough_to_keep_the_job_for_addresses(
     [job] = await jobs_of(paid)
     assert (job.due_ms, job.arguments) == (by_ms, {"by_ms": by_ms})
     # The time of the job comes.
-    await paid.shop.store.delete(job.key)
+    await paid.shop.store.delete(write_of(job).key)
     await erased(paid, by_ms=now_ms())
     assert not await has_address(paid, under_way)
     assert await jobs_of(paid) == []
@@ -306,7 +307,7 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         # The time of the job comes: the last token of the account has expired.
         await store.txn(
             success=[
-                kvstore.Delete(job.key),
+                kvstore.Delete(write_of(job).key),
                 jobs.put(Service.ORDERS, FORGET_CUSTOMER, job.subject, due_ms=now_ms(), **job.arguments),
             ]
         )

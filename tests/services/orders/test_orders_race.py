@@ -172,8 +172,8 @@ def told(report: Report) -> str:
 async def test_the_auditor_finds_nothing_after_a_race(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(work_jobs, "BACKOFF_MIN_S", 0.05)
-    monkeypatch.setattr(work_jobs, "BACKOFF_MAX_S", 0.5)
+    monkeypatch.setattr(work_jobs.queue_of(Service.ORDERS), "pause_min_s", 0.05)
+    monkeypatch.setattr(work_jobs.queue_of(Service.ORDERS), "pause_max_s", 0.5)
     monkeypatch.setattr(payment_rules, "ACTION_POLL_MS", 300)
     async with PaidShop(
         store, tmp_path, workers=2, pay_within_s=PAY_WITHIN_S, rates=RATES, seed=SEED, late_ms=300, settle_ms=200
@@ -230,7 +230,10 @@ async def _rest(store: kvstore.Client, paid: PaidShop) -> None:
 
     async def nothing_is_under_way() -> bool:
         await tell_the_provider("POST", "/control/settle")
-        left[:] = [record.key async for record in store.scan(prefix=work_jobs.jobs_of(Service.ORDERS), keys_only=True)]
+        left[:] = [
+            record.key
+            async for record in store.scan(prefix=work_jobs.queue_of(Service.ORDERS).jobs_prefix, keys_only=True)
+        ]
         return not left
 
     await tell_the_provider("PUT", "/control/failures")

@@ -27,6 +27,7 @@ from services.users.records import (
     sessions_of,
     user_key,
 )
+from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 from tests.services.users.test_recovery import no_jobs
 
@@ -146,8 +147,8 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000
     [(job, by_ms)] = [
         (found, found.arguments["by_ms"])
-        for record in (await shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
-        if (found := jobs.decode_job(record.value)).kind == FORGET_CUSTOMER
+        for record in (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+        if (found := decode_job(record.value)).kind == FORGET_CUSTOMER
     ]
     assert job.due_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
     assert by_ms == job.due_ms + Retention().orders_s * 1000

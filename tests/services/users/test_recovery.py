@@ -154,7 +154,7 @@ async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
 
 async def no_jobs(store: kvstore.Client) -> bool:
     async with asyncio.timeout(PATIENCE_S):
-        while (await store.range(prefix=jobs.jobs_of(Service.USERS))).records:
+        while (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
             await asyncio.sleep(0.01)
     return True
 
@@ -208,7 +208,7 @@ async def test_an_outdated_mail_is_not_sent(shop: Shop) -> None:
     job = json.loads(put.value)
     long_ago = now_ms() - 3_600_000
     old = json.dumps({**job, "created_ms": long_ago, "due_ms": long_ago}).encode()
-    await shop.store.put(jobs.job_key(Service.USERS, KIND, job["subject"], long_ago), old)
+    await shop.store.put(jobs.queue_of(Service.USERS).key(KIND, job["subject"], long_ago), old)
     assert await no_jobs(shop.store)
     assert shop.outbox.mails == []
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 import kvstore
@@ -18,6 +17,7 @@ from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
+from tests.services.helpers.job_runs import decode_job, run_of, write_of
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
 from tests.services.helpers.shop import problem
@@ -261,7 +261,7 @@ async def test_the_reconciliation_finds_changes_without_a_webhook(
         keys = [
             record.key
             async for record in store.scan(
-                jobs.jobs_of(Service.ORDERS), kvstore.prefix_end(jobs.jobs_of(Service.ORDERS))
+                jobs.queue_of(Service.ORDERS).jobs_prefix, kvstore.prefix_end(jobs.queue_of(Service.ORDERS).jobs_prefix)
             )
         ]
         assert sum(reconciliation_rounds.RECONCILE_JOB.encode() in key for key in keys) == len(
@@ -297,16 +297,13 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
         await paid.did(paid.staff, f"{path}/1/deliver")
         await paid.stop_workers()
         monkeypatch.setattr(reconciliation_rounds, "ENDED_FOR_MS", 0)
-        job = jobs.Job(Service.ORDERS, reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
-        await store.put(job.key, msgspec.json.encode(job))
-        async with store.lease(10.0) as lease:
-            record = await store.get(job.key)
-            assert record is not None
-            run = await jobs.JobRun.claim(store, job, record.mod_revision, lease.id)
-            assert run is not None
-            await reconciliation_rounds.reconcile_page(store, run)
-        (left,) = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
-        assert jobs.decode_job(left.value).kind == reconciliation_rounds.RECONCILE_JOB
+        job = kvstore.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
+        await store.txn(success=[write_of(job)])
+        record = await store.get(write_of(job).key)
+        assert record is not None
+        await reconciliation_rounds.reconcile_page(store, run_of(store, Service.ORDERS, record))
+        (left,) = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+        assert decode_job(left.value).kind == reconciliation_rounds.RECONCILE_JOB
 
 
 @pytest.mark.parametrize("is_regular", [True, False])
@@ -315,7 +312,7 @@ async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: Pa
     order = await _paid(paid)
     await paid.stop_workers()
     store, subject = paid.shop.store, f"{order['id']}-1"
-    for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records:
+    for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records:
         await store.delete(record.key)
     asked = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
     await store.txn(success=[asked])
@@ -329,8 +326,8 @@ async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: Pa
     await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
     await paid.stop_workers()
     left = [
-        jobs.decode_job(record.value).kind
-        for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
+        decode_job(record.value).kind
+        for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     ]
     assert left == ([] if is_regular else ["payment"])
 
@@ -345,17 +342,17 @@ async def test_repeated_requests_during_an_outage_of_the_provider_leave_one_job(
     order = await _paid(paid)
     await paid.stop_workers()
     store = paid.shop.store
-    for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records:
+    for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records:
         await store.delete(record.key)
     # nothing listens there
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
     paid._working = [paid.start_worker()]
 
     async def has_ended() -> bool:
-        return await store.get(jobs.job_key(Service.ORDERS, "payment", f"{order['id']}-1", 0)) is None
+        return await store.get(jobs.queue_of(Service.ORDERS).key("payment", f"{order['id']}-1", 0)) is None
 
     for _ in range(3):
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
     await paid.stop_workers()
-    assert len((await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records) == 1
+    assert len((await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records) == 1

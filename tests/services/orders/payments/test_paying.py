@@ -19,6 +19,7 @@ from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
+from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
 from tests.services.helpers.shop import problem
@@ -408,8 +409,8 @@ async def test_an_order_does_not_expire_before_its_time(paid: PaidShop) -> None:
 
     await until(done, PATIENCE_S, "the job is done", poll_s=0.02)
     assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-    (left,) = (await paid.shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
-    assert timestamp(jobs.decode_job(left.value).due_ms) == order["expires_at"]
+    (left,) = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+    assert timestamp(decode_job(left.value).due_ms) == order["expires_at"]
 
 
 async def test_a_customer_who_keeps_coming_back_causes_only_one_job(paid: PaidShop) -> None:
@@ -417,9 +418,9 @@ async def test_a_customer_who_keeps_coming_back_causes_only_one_job(paid: PaidSh
     await paid.paid(order, "tok_requires_action")
     await paid.payment_becomes(order, "requires_action")
 
-    async def due() -> list[jobs.Job]:
-        found = (await paid.shop.store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
-        return [job for job in (jobs.decode_job(one.value) for one in found) if job.kind == "payment"]
+    async def due() -> list[kvstore.Job]:
+        found = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+        return [job for job in (decode_job(one.value) for one in found) if job.kind == "payment"]
 
     async def nothing_at_once() -> bool:
         return all(job.due_ms for job in await due())
@@ -477,7 +478,7 @@ async def test_an_order_that_costs_nothing_is_confirmed_at_once(paid: PaidShop) 
 async def test_staff_see_a_parked_job_and_can_return_it_to_the_workers(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
     async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
@@ -508,7 +509,7 @@ async def test_staff_see_a_parked_job_and_can_return_it_to_the_workers(
 async def test_an_order_with_a_parked_job_needs_attention_and_can_be_cancelled(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
     async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
@@ -516,13 +517,13 @@ async def test_an_order_with_a_parked_job_needs_attention_and_can_be_cancelled(
         name = f"payment/{order['id']}-1".encode()
 
         async def parked() -> bool:
-            return await store.get(jobs.parked_of(Service.ORDERS) + name) is not None
+            return await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name) is not None
 
         await until(parked, PATIENCE_S, "a parked job", poll_s=0.02)
         details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
         assert details["needs_attention"] == "provider_unknown"
         job, attention = (
-            await store.get(jobs.parked_of(Service.ORDERS) + name),
+            await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name),
             await store.get(attention_key(order["id"])),
         )
         assert job is not None

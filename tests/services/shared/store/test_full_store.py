@@ -13,16 +13,18 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
+from kvstore import JobRun
 from kvstore.cli.history import forget_history
 from services.shared.store.owners import Service
-from services.shared.store.refusals import is_passing, problem_of
+from services.shared.store.refusals import problem_of
 from services.shared.web.app import operators_app
 from services.shared.work import jobs
-from services.shared.work.jobs import JobRun, decode_job
+from services.shared.work.worker import Worker
 from tests.cluster.harness import until
+from tests.kvstore.client.queue.helpers import count_becomes, count_of, counted, running
 from tests.patience import PATIENCE_S
+from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.shop import PASSWORD, Shop, problem
-from tests.services.shared.work.test_work import all_done, count_of, counted, working
 from tests.stores import embedded_store
 
 QUOTA_BYTES = 2 * 1024 * 1024
@@ -142,8 +144,8 @@ async def test_jobs_wait_for_room_and_are_not_parked(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reserve: bool
 ) -> None:
     """Otherwise each refusal would count as a failed attempt, and after two hours all jobs would be parked."""
-    monkeypatch.setattr("services.shared.work.worker.PAUSE_S", 0.01)
-    monkeypatch.setattr(jobs, "ATTEMPTS_MAX", 1)
+    monkeypatch.setattr("kvstore.client.queue.dispatch.PAUSE_S", 0.01)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
     begun, is_full = asyncio.Event(), asyncio.Event()
 
     async def noting(run: JobRun) -> None:
@@ -156,7 +158,7 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         return any(line["event"] == "job interrupted" for line in lines)
 
     await store.txn(success=[jobs.put(Service.ORDERS, "noting", "a")])
-    async with working(store, noting=noting):
+    async with running(Worker(store, jobs.queue_of(Service.ORDERS), {"noting": noting})):
         await begun.wait()
         await fill(store)
         if reserve:
@@ -164,12 +166,12 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         with structlog.testing.capture_logs() as lines:
             is_full.set()
             await until(interrupted, PATIENCE_S, "the job was interrupted")
-        [record] = (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records
+        [record] = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         assert decode_job(record.value).attempt == 0
         await make_room(store)
-        await all_done(store)
+        await count_becomes(store, jobs.queue_of(Service.ORDERS).jobs_prefix, 0)
     assert await store.get(b"done/a") is not None
-    assert await count_of(store, jobs.parked_of(Service.ORDERS)) == 0
+    assert await count_of(store, jobs.queue_of(Service.ORDERS).parked_prefix) == 0
 
 
 @pytest.mark.parametrize(
@@ -193,4 +195,4 @@ def test_refusals_that_pass_are_a_503(code: str, problem_code: str | None) -> No
     assert (found.code if found is not None else None) == problem_code
     if found is not None:
         assert (found.kind.status, found.retryable) == (503, True)
-    assert is_passing(refusal) == (problem_code is not None and not code.startswith("lease"))
+    assert refusal.is_passing == (problem_code is not None and not code.startswith("lease"))

@@ -12,6 +12,7 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
+from kvstore import Job, ParkedJob
 from services.contracts.catalogue import QUANTITY_MAX
 from services.orders.catalogue.records import Product, product_key
 from services.orders.checkout import carts
@@ -22,7 +23,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.shared.work.jobs import Job, ParkedJob, decode_parked
+from tests.services.helpers.job_runs import decode_parked, write_of
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import Person, Shop, problem
 
@@ -60,8 +61,8 @@ class Refused:
 
 
 async def park(store: kvstore.Client) -> None:
-    parked = ParkedJob(Job(Service.ORDERS, "payment", "1-1", 1, 1), "provider_unknown", "no answer", 1)
-    await store.put(jobs.parked_of(Service.ORDERS) + b"payment/1-1", msgspec.json.encode(parked))
+    parked = ParkedJob(Job("payment", "1-1", 1, 1), "provider_unknown", "no answer", 1)
+    await store.put(jobs.queue_of(Service.ORDERS).parked_prefix + b"payment/1-1", msgspec.json.encode(parked))
 
 
 async def test_a_late_copy_of_an_adjustment_of_an_unknown_product_stays_refused(shop: Shop) -> None:
@@ -82,10 +83,10 @@ async def test_copies_of_a_retry_return_a_parked_job_only_once(shop: Shop) -> No
     answers = await asyncio.gather(*(shop.orders.post(RETRY, headers=once) for _ in range(5)))
     assert [answer.status for answer in answers] == [200] * 5
     assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 4
-    assert (await shop.store.range(prefix=jobs.jobs_of(Service.ORDERS), count_only=True)).count == 1
+    assert (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 1
     await park(shop.store)  # the job has failed again, and the late copy does not give it back once more
     assert (await shop.orders.post(RETRY, headers=once)).status == 200
-    [record] = (await shop.store.range(prefix=jobs.parked_of(Service.ORDERS))).records
+    [record] = (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix)).records
     assert decode_parked(record.value).job.subject == "1-1"
 
 
@@ -170,10 +171,10 @@ async def test_a_late_copy_of_a_refused_run_stays_refused(shop: Shop) -> None:
     staff = await shop.staff()
     run = Refused(shop, staff, RUN)
     await run.begin(404, "not_found")
-    job = Job(Service.ORDERS, "payment", "1-1", now_ms() + 240_000, now_ms(), attempt=9, code="provider_unknown")
-    await shop.store.put(job.key, msgspec.json.encode(job))
+    job = Job("payment", "1-1", now_ms() + 240_000, now_ms(), attempt=9, code="provider_unknown")
+    await shop.store.txn(success=[write_of(job)])
     await run.comes_late()
-    assert await shop.store.get(job.key) is not None
+    assert await shop.store.get(write_of(job).key) is not None
     await run.is_possible_now()
 
 

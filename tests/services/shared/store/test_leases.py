@@ -8,10 +8,11 @@ import time
 import pytest
 
 import kvstore
+from kvstore import JobRun
 from services.shared.store.leases import SharedLease, forget_lost
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.shared.work.jobs import JobRun
+from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD, Shop
@@ -87,7 +88,7 @@ async def test_a_lease_is_shared_until_it_is_full_or_old(
 
 
 async def test_a_job_takes_another_lease(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "BACKOFF_MIN_S", 0.01)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", 0.01)
     shared = SharedLease(store, 60.0, 60.0)
     await store.revoke_lease(await shared.take())
     done = asyncio.Event()
@@ -98,7 +99,7 @@ async def test_a_job_takes_another_lease(store: kvstore.Client, monkeypatch: pyt
         done.set()
 
     await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
-    worker = asyncio.create_task(Worker(store, Service.ORDERS, {"kind": handler}).run())
+    worker = asyncio.create_task(Worker(store, queue_of(Service.ORDERS), {"kind": handler}).run())
     async with asyncio.timeout(PATIENCE_S):
         await done.wait()
     worker.cancel()

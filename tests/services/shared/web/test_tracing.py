@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
+from kvstore import Again, JobRun
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.web import app as web_app
@@ -22,7 +23,7 @@ from services.shared.web.endpoints import Api, Call, get
 from services.shared.web.logs import AccessLog
 from services.shared.web.tokens import Tokens
 from services.shared.work import jobs
-from services.shared.work.jobs import Again, JobRun
+from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.users.signing_keys import SigningKeys
 from tests.patience import PATIENCE_S
@@ -111,7 +112,7 @@ async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Clien
         assert await run.finish()
         done.set()
 
-    working = asyncio.create_task(Worker(store, Service.ORDERS, {"later": later, "last": last}).run())
+    working = asyncio.create_task(Worker(store, queue_of(Service.ORDERS), {"later": later, "last": last}).run())
     try:
         async with asyncio.timeout(PATIENCE_S):
             await done.wait()

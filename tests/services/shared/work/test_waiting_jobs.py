@@ -10,14 +10,15 @@ import msgspec
 import pytest
 
 import kvstore
+from kvstore import Job
 from services.shared.store.idempotency import Answer, Idempotency
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.shared.work.jobs import Job, decode_job
 from services.shared.work.waiting import run_now
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
+from tests.services.helpers.job_runs import decode_job, write_of
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.psp import API_KEY
 from tests.services.helpers.shop import Person, Shop, problem
@@ -30,7 +31,6 @@ IN_FOUR_MINUTES_MS = 240_000
 def failed(subject: str, in_ms: int = IN_FOUR_MINUTES_MS, **more: Any) -> Job:
     now = now_ms()
     return Job(
-        Service.ORDERS,
         "payment",
         subject,
         now + in_ms,
@@ -40,11 +40,12 @@ def failed(subject: str, in_ms: int = IN_FOUR_MINUTES_MS, **more: Any) -> Job:
 
 
 async def put(store: kvstore.Client, *several: Job) -> None:
-    await store.txn(success=[kvstore.Put(job.key, msgspec.json.encode(job)) for job in several])
+    await store.txn(success=[write_of(job) for job in several])
 
 
 async def all_jobs(store: kvstore.Client) -> list[Job]:
-    return [decode_job(record.value) for record in (await store.range(prefix=jobs.jobs_of(Service.ORDERS))).records]
+    found = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
+    return sorted((decode_job(record.value) for record in found.records), key=lambda job: job.due_ms)
 
 
 async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
@@ -72,10 +73,10 @@ async def run(store: kvstore.Client, subject: str) -> Job:
 
 async def test_staff_see_failed_jobs_and_their_next_attempt(shop: Shop) -> None:
     staff = await shop.staff()
-    expiry = Job(Service.ORDERS, "expire", "7", now_ms() + 60_000, now_ms())
+    expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
     later, soon = failed("12-1"), failed("13-1", 1000, attempt=2, arguments={"n": 1})
     await put(shop.store, later, expiry, soon)
-    await shop.store.put(jobs.job_key(Service.ORDERS, "payment", "bad", now_ms() + 2000), b"nonsense")
+    await shop.store.put(jobs.queue_of(Service.ORDERS).key("payment", "bad", now_ms() + 2000), b"nonsense")
     page = await (await shop.orders.get(LIST, headers=staff.headers)).json()
     assert [(one["kind"], one["subject"], one["attempts"], one["code"]) for one in page["data"]] == [
         ("payment", "13-1", 2, "provider_unknown"),
@@ -92,7 +93,7 @@ async def test_pages_of_waiting_jobs_are_complete(shop: Shop, monkeypatch: pytes
     monkeypatch.setattr("services.shared.work.waiting._SCANNED_MAX", 3)
     staff = await shop.staff()
     now = now_ms()
-    expiries = [Job(Service.ORDERS, "expire", str(n), now + 10_000 + n, now) for n in range(7)]
+    expiries = [Job("expire", str(n), now + 10_000 + n, now) for n in range(7)]
     await put(shop.store, *expiries, *(failed(f"{n}-1", 20_000 + n) for n in range(4)), failed("9-1", 1))
     for limit in (1, 2, 3, 100):
         found = await pages(shop, staff, limit)
@@ -128,7 +129,7 @@ async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
     [moved] = await all_jobs(shop.store)
     # The job has failed again. A late copy of the request does not run it once more.
     again = failed("12-1", attempt=10)
-    await shop.store.txn(success=[kvstore.Delete(moved.key), kvstore.Put(again.key, msgspec.json.encode(again))])
+    await shop.store.txn(success=[kvstore.Delete(write_of(moved).key), write_of(again)])
     assert (await shop.orders.post(path, headers=once)).status == 200
     assert await all_jobs(shop.store) == [again]
 
@@ -136,10 +137,10 @@ async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
 async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     """An order's expiry has its own time, and a parked job must be given back instead. Other subjects do not exist."""
     staff = await shop.staff()
-    expiry = Job(Service.ORDERS, "expire", "7", now_ms() + 60_000, now_ms())
-    parked = jobs.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
+    expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
+    parked = kvstore.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
     await put(shop.store, expiry)
-    await shop.store.put(jobs.parked_of(Service.ORDERS) + b"payment/8-1", msgspec.json.encode(parked))
+    await shop.store.put(jobs.queue_of(Service.ORDERS).parked_prefix + b"payment/8-1", msgspec.json.encode(parked))
     once = staff.once()
     await problem(await shop.orders.post(RUN.format("expire", "7"), headers=once), 404, "not_found")
     for subject in ("8-1", "9-1"):
@@ -156,9 +157,9 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
 async def test_a_job_that_is_due_already_is_left_to_its_worker(store: kvstore.Client) -> None:
     job = failed("12-1", -1)
     await put(store, job)
-    record = await store.get(job.key)
+    record = await store.get(write_of(job).key)
     assert await run(store, "12-1") == job
-    assert await store.get(job.key) == record
+    assert await store.get(write_of(job).key) == record
 
 
 @pytest.mark.parametrize("before", ["get", "txn"])
@@ -173,7 +174,7 @@ async def test_a_job_that_is_tried_meanwhile_is_looked_up_again(
         nonlocal overtaken
         if not overtaken:
             overtaken = True
-            await txn(success=[kvstore.Delete(first.key), kvstore.Put(second.key, msgspec.json.encode(second))])
+            await txn(success=[kvstore.Delete(write_of(first).key), write_of(second)])
         return await whole(*args, **more)
 
     monkeypatch.setattr(type(store), before, lambda _, *args, **more: overtaking(*args, **more))
@@ -186,7 +187,7 @@ async def test_staff_can_have_a_failed_payment_tried_now(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without staff, the next attempt would come after five minutes."""
-    monkeypatch.setattr(jobs, "BACKOFF_MIN_S", jobs.BACKOFF_MAX_S)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", jobs.queue_of(Service.ORDERS).pause_max_s)
     async with PaidShop(store, tmp_path, rates={"error_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()

@@ -14,15 +14,17 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
+from kvstore import Again, JobRun, Park
+from kvstore.client.queue.worker import LEASE_S
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.web.app import operators_app
 from services.shared.web.in_flight import STATE
 from services.shared.web.metrics import Metrics
 from services.shared.work import jobs
-from services.shared.work.jobs import Again, JobRun, Park
+from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
-from services.shared.work.worker import LEASE_S, Handler, Worker
+from services.shared.work.worker import Handler, Worker
 from tests.cluster.harness import ClusterProcesses, free_ports, until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import WorkerProcess, command
@@ -39,7 +41,7 @@ class Told:
         self.registry = CollectorRegistry()
         handlers = dict.fromkeys(KINDS, handler)
         self.metrics = WorkMetrics(self.registry, handlers, CODES)
-        self.worker = Worker(store, Service.ORDERS, handlers, metrics=self.metrics, lease_s=lease_s)
+        self.worker = Worker(store, queue_of(Service.ORDERS), handlers, metrics=self.metrics, lease_s=lease_s)
         self.app = operators_app(
             store, metrics=Metrics(self.registry), why_not_ready=lambda: self.worker.why_not_working
         )
@@ -81,8 +83,8 @@ def samples(text: str) -> Iterator[tuple[str, dict[str, str], float]]:
 
 
 async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "BACKOFF_MIN_S", 0.001)
-    monkeypatch.setattr(jobs, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", 0.001)
+    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
 
     async def handler(run: JobRun) -> None:
         match run.job.subject:
@@ -102,7 +104,7 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
                 await finish(run)
 
     told = Told(store, handler)
-    await store.put(jobs.job_key(Service.ORDERS, "kind", "unread", 1), b"nonsense")
+    await store.put(jobs.queue_of(Service.ORDERS).key("kind", "unread", 1), b"nonsense")
     names = ("done", "parked", "again", "exhausted", "refused", "unheard-of")
     async with told.working():
         await store.txn(
@@ -114,7 +116,7 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
         await store.txn(success=[jobs.put(Service.ORDERS, "nobodys", "a")])
 
         async def none_left() -> bool:
-            return (await store.range(prefix=jobs.jobs_of(Service.ORDERS), count_only=True)).count == 0
+            return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 0
 
         await until(none_left, PATIENCE_S, "no job", poll_s=0.01)
         await told.becomes(lambda: told.value("jobs_running") == 0, "nothing running")
@@ -129,7 +131,7 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
     # Unknown codes and kinds do not become labels.
     assert told.ended("parked", "(other)") == 1
     assert told.ended("parked", "(other)", kind="(other)") == 1
-    assert told.value("jobs_taken_total", kind="kind") == 10
+    assert told.value("jobs_taken_total", kind="kind") == 11
     assert told.value("jobs_taken_total", kind="(other)") == 1
     text = await read(told)
     labels = [labels for name, labels, _ in samples(text) if name == "jobs_ended_total"]
@@ -185,8 +187,10 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
         await told.becomes(lambda: told.ended("finished") == 2, "both done")
         await told.becomes(lambda: told.value("jobs_lag_seconds") == 0.0, "no lag")
         assert told.value("jobs_running") == 0
-    # A job that was due when the store went away is later now, even if the worker cannot see it.
-    told.metrics.oldest_due(due_ms)
+        going_on.clear()
+        await store.txn(success=[jobs.queue_of(Service.ORDERS).write(kvstore.Job("kind", "old", due_ms, due_ms))])
+        await told.becomes(lambda: running == 3, "an old job running")
+    # A job that was due when the lease ended is later now, even if the worker cannot see it.
     assert told.value("jobs_lag_seconds") >= 60.0
 
 
@@ -205,10 +209,9 @@ async def test_a_lost_lease_and_its_interrupted_jobs_are_counted(store: kvstore.
         await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
         await began.wait()
         assert told.worker.why_not_working == ""
-        [claim] = (await store.range(prefix=jobs.claims_of(Service.ORDERS))).records
-        assert claim.lease is not None
+        [lease] = {one.lease async for one in store.scan(prefix=jobs.queue_of(Service.ORDERS).workers_prefix)}
         may_end = True
-        await store.revoke_lease(claim.lease)
+        await store.revoke_lease(lease)
         await told.becomes(lambda: told.ended("finished") == 1, "the job is done under another lease")
     assert told.value("worker_leases_lost_total") == 1
     assert told.ended("interrupted") == 1

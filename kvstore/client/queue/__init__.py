@@ -1,0 +1,25 @@
+"""A durable queue: work that stays in the store until it is done.
+
+    mails = kvstore.Queue(b"mails/")
+    await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), mails.put("welcome", "1")])
+
+    async def welcome(run: kvstore.JobRun) -> None:
+        await send_mail(run.job.subject)
+        await run.finish(success=[kvstore.Put(b"welcomed/1", b"")])
+
+    await kvstore.Worker(kv, mails, {"welcome": welcome}).run()
+
+- A job is written in the transaction of its cause. So it exists if and only if its cause does.
+- A job ends in the transaction of its effect. So this effect happens once, whichever process dies.
+- A handler may be called again for the same job, also with the same `attempt`: its worker may have died. A worker that
+  has lost its lease may even still be running. So calls to other systems must be safe to repeat.
+- Among workers that have their lease, jobs with the same kind and subject never run at the same time. No order of jobs
+  is promised.
+
+| module | has |
+|---|---|
+| `jobs.py` | the records and their keys |
+| `attempts.py` | the ways in which an attempt ends: finished, retried, parked |
+| `worker.py` | how workers share the partitions, and call their handlers |
+| `dispatch.py` | how a worker learns of the jobs of its partitions |
+"""

@@ -1,0 +1,93 @@
+"""An attempt at a job, and the one transaction that ends it.
+
+This transaction compares that the worker still owns the job's partition, and that the job is unchanged. So a worker
+that has lost its lease can change nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+
+from kvstore.client.client import Client
+from kvstore.client.queue.jobs import Job, Queue
+from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, unchanged
+
+
+class Ending(StrEnum):
+    """The outcome of an attempt. Only a job with `once` is dropped."""
+
+    FINISHED = "finished"
+    RETRIED = "retried"
+    PARKED = "parked"
+    DROPPED = "dropped"
+
+
+class Again(Exception):
+    """Raised by a handler: try the job again, after `after_s` or the usual pause. `code` is stable and says why."""
+
+    def __init__(self, code: str, after_s: float | None = None) -> None:
+        super().__init__(code)
+        self.code = code
+        self.after_s = after_s
+
+
+class Park(Exception):
+    """Raised by a handler: no further attempt will help, so a person has to look at the job."""
+
+    def __init__(self, code: str, detail: str) -> None:
+        super().__init__(f"{detail} [{code}]")
+        self.code = code
+        self.detail = detail
+
+
+class JobLost(Exception):
+    """The job was cancelled or replaced, or it belongs to another worker now. Nothing was changed. A handler lets this
+    exception pass."""
+
+
+class JobRun:
+    """One attempt at `job`. A worker makes it for the handler. `fence` holds while the worker owns the job's partition.
+
+    `key` is that of the job's record, and `revision` that of the transaction that wrote it. `unread` has the bytes of
+    a job that cannot be read; no handler gets such a job.
+    """
+
+    __slots__ = ("_fence", "_queue", "_store", "is_ended", "job", "key", "revision", "unread")
+
+    def __init__(self, store: Client, queue: Queue, record: Record, fence: Compare) -> None:
+        self._store = store
+        self._queue = queue
+        self.key = record.key
+        self._fence = fence
+        self.revision = record.mod_revision
+        self.is_ended = False
+        self.unread: bytes | None = None
+        job = queue.read(record)
+        if job is None:
+            due, kind, subject = queue.cursor_of(record).decode(errors="replace").split("/", 2)
+            job, self.unread = Job(kind, subject, int(due), int(due)), record.value
+        self.job: Job = job
+
+    async def finish(self, compare: Sequence[Compare] = (), success: Sequence[Operation] = ()) -> bool:
+        """End the job, and write `success` in the same transaction. A parked job with the same kind and subject ends as
+        well.
+
+        Return False if one of `compare` does not hold. Then nothing has changed: read and decide again. Raises
+        `JobLost`, and the errors of `Client.txn`.
+        """
+        return await self._end(compare, (Delete(self._queue.parked_key(self.job.kind, self.job.subject)), *success))
+
+    async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
+        key = self.key
+        ours = (self._fence, unchanged(key, self.revision))
+        # A transaction must not both put and delete a key. `success` may put a new job with the key of this one.
+        if not any(type(operation) is Put and operation.key == key for operation in success):
+            success = (Delete(key), *success)
+        if (await self._store.txn((*ours, *compare), success)).succeeded:
+            self.is_ended = True
+            return True
+        # A failure is rare. So a second request asks for its reason, and the first one is cheaper.
+        if compare and (await self._store.txn(ours)).succeeded:
+            return False
+        raise JobLost(f"{self.job.kind} {self.job.subject}")

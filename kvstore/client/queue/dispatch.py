@@ -1,0 +1,267 @@
+"""Finds the jobs of the partitions that a worker owns, and starts each one when it is due and there is room.
+
+**The watch.** Each partition has one. Its events carry the new jobs. A job that can start at once needs no read.
+
+**Cursors.** Any other job is not kept in memory. It only moves a cursor back to its position. The rule: each job before
+the cursor of its kind is running, or waits for a running job of the same name, or the watch has still to bring it. So a
+partition is read only when a cursor is due, and only from there. After a takeover, and after a gap in the watch, all
+cursors go back to the beginning.
+
+**Kinds.** Each kind has its own room and its own cursors. So a backlog of one kind does not delay the others.
+
+**No job starts twice.** A read leaves out the records that the watch has still to bring, and those whose job has ended
+while the read was under way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
+
+from kvstore.client.client import Client
+from kvstore.client.queue.attempts import JobRun
+from kvstore.client.queue.jobs import POSITION, Queue, position_after
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Compare, Record, key_after
+
+PAUSE_S: Final = 1.0  # after an error of the store
+_PAGE_JOBS_MAX: Final = 256  # a node reads them in about a millisecond
+# A read also looks for the next job that is not due yet. It looks only this far, because cancelled jobs leave
+# tombstones in the future. If it finds a job, the next read looks less far: there may be very many.
+_AHEAD_MAX_MS: Final = 60_000
+_AHEAD_MIN_MS: Final = 250
+_AHEAD_GROWTH: Final = 16
+# If jobs come due all the time, one read takes those of this time together. A job may start this much too late.
+_GATHER_MS: Final = 100
+_OTHER_KINDS: Final = b""
+_END: Final = b"\xff"  # after all positions
+
+
+class _Name:
+    """A kind and subject that has a job running. `waiting` has the keys of its other jobs that are due."""
+
+    __slots__ = ("run", "task", "waiting")
+    task: asyncio.Task[None]
+
+    def __init__(self, run: JobRun) -> None:
+        self.run = run
+        self.waiting: dict[bytes, None] = {}
+
+
+class Partition:
+    """A partition that this worker owns while `fence` holds."""
+
+    watching: asyncio.Task[None]
+
+    def __init__(self, prefix: bytes, fence: Compare) -> None:
+        self.prefix = prefix
+        self.fence = fence
+        self.is_open = True  # new jobs may start
+        self.cursors: dict[bytes, bytes] = {}  # by kind. Empty until the watch stands
+        self.watched_to = 0  # the watch brings all records from this revision on
+        self.read_ms = 0
+        self.ahead_ms = _AHEAD_MAX_MS
+        self.names: dict[bytes, _Name] = {}
+
+
+class Dispatcher:
+    """Runs jobs under one lease. All its tasks belong to `group`.
+
+    `attempt` returns False if the job may still be in the store as it was. `warn` gets a text and an error's code.
+    """
+
+    def __init__(
+        self,
+        store: Client,
+        queue: Queue,
+        kinds: Iterable[str],
+        at_once: int,
+        group: asyncio.TaskGroup,
+        attempt: Callable[[JobRun], Awaitable[bool]],
+        warn: Callable[[str, str], None],
+    ) -> None:
+        self._store = store
+        self._queue = queue
+        self._group = group
+        self._attempt = attempt
+        self._warn = warn
+        self._at_once = at_once
+        # The watch leaves the last places to reads. Otherwise new jobs would keep a backlog waiting for ever.
+        self._page_jobs = min(_PAGE_JOBS_MAX, max(1, at_once // 4))
+        self._readable_at = at_once - self._page_jobs
+        self._held = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # running or waiting
+        self._ended: set[tuple[bytes, int]] | None = None  # keys and revisions, while a read is under way
+        self._woken = asyncio.Event()
+        self.partitions: dict[int, Partition] = {}
+        group.create_task(self._read_when_due())
+
+    @property
+    def oldest_due_ms(self) -> int | None:
+        """Since when the oldest running job is due. A backlog is read from its oldest job on."""
+        names = (name for partition in self.partitions.values() for name in partition.names.values())
+        return min((name.run.job.due_since_ms for name in names), default=None)
+
+    def open(self, number: int, fence: Compare) -> None:
+        """Begin to do the jobs of a partition."""
+        partition = self.partitions[number] = Partition(self._queue.partition_prefixes[number], fence)
+        partition.watching = self._group.create_task(self._watch(partition))
+
+    async def close(self, number: int, within_s: float) -> None:
+        """Start no more jobs of a partition, and return when none runs. Cancel the jobs that take too long."""
+        partition = self.partitions[number]
+        partition.is_open = False
+        partition.watching.cancel()
+        if tasks := [name.task for name in partition.names.values()]:
+            await asyncio.wait(tasks, timeout=within_s)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        del self.partitions[number]
+
+    # --- finding jobs -------------------------------------------------------------------------------------------------
+
+    async def _watch(self, partition: Partition) -> None:
+        while True:
+            try:
+                async with self._store.watch(prefix=partition.prefix, deletes=False) as watch:
+                    partition.watched_to = watch.next_revision
+                    partition.cursors = dict.fromkeys(self._held, b"")
+                    self._woken.set()
+                    async for events in watch.revisions():
+                        now = self._queue.clock_ms()
+                        for event in events:
+                            assert event.record is not None
+                            partition.watched_to = event.revision + 1
+                            self._offer(partition, event.record, now, max(1, self._readable_at))
+            except KvError as error:
+                self._warn("the watch of jobs has ended, and begins again", error.code)
+                await asyncio.sleep(PAUSE_S)
+
+    async def _read_when_due(self) -> None:
+        while True:
+            self._woken.clear()
+            due_ms, start, partition = min(self._reads(), key=lambda read: read[:2], default=(0, b"", None))
+            wait_s = (due_ms - self._queue.clock_ms()) / 1000
+            if partition is None or wait_s > 0:
+                with contextlib.suppress(TimeoutError):
+                    # The clock may be set meanwhile, so do not wait too long.
+                    async with asyncio.timeout(None if partition is None else min(wait_s, _AHEAD_MAX_MS / 1000)):
+                        await self._woken.wait()
+                continue
+            try:
+                await self._read(partition, start)
+            except KvError as error:
+                self._warn("jobs cannot be read now", error.code)
+                await asyncio.sleep(PAUSE_S)
+
+    def _reads(self) -> Iterable[tuple[int, bytes, Partition]]:
+        """Yield the next read of each partition: its time, and its first position. Only kinds with room count."""
+        kinds = [kind for kind, held in self._held.items() if held <= self._readable_at]
+        for partition in self.partitions.values():
+            if kinds and partition.is_open and partition.cursors:
+                start = min(partition.cursors[kind] for kind in kinds)
+                due_ms = int(start[:16]) if start[:16].isdigit() else 0
+                is_backlog = due_ms <= partition.read_ms
+                yield due_ms if is_backlog else max(due_ms, partition.read_ms + _GATHER_MS), start, partition
+
+    async def _read(self, partition: Partition, start: bytes) -> None:
+        """Read one page from the position `start` on, and move the cursors over it."""
+        prefix, now = partition.prefix, self._queue.clock_ms()
+        end = position_after(now + partition.ahead_ms)
+        # While the read is under way, the watch may move cursors back. So begin anew, and take the lower one later.
+        moved = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
+        partition.cursors.update(dict.fromkeys(moved, _END))
+        ended = self._ended = set()
+        try:
+            page = await self._store.range(prefix + min(start, end), prefix + end, limit=self._page_jobs)
+            reached = key_after(page.records[-1].key)[len(prefix) :] if page.more else end
+            moved = {kind: reached if cursor == start else max(cursor, reached) for kind, cursor in moved.items()}
+        finally:
+            self._ended = None
+            for kind, cursor in moved.items():
+                partition.cursors[kind] = min(partition.cursors[kind], cursor)
+        partition.read_ms = now
+        partition.ahead_ms = _AHEAD_MIN_MS if page.records else min(_AHEAD_MAX_MS, partition.ahead_ms * _AHEAD_GROWTH)
+        for record in page.records:
+            if record.mod_revision < partition.watched_to and (record.key, record.mod_revision) not in ended:
+                self._offer(partition, record, now, self._at_once)
+
+    def _offer(self, partition: Partition, record: Record, now_ms: int, held_max: int) -> None:
+        """Start a job, or let it wait for the running job of its name, or leave it to a later read."""
+        if not partition.is_open:
+            return
+        position = POSITION.fullmatch(record.key, len(partition.prefix))
+        if position is None:  # only a person can have written it
+            self._warn(f"{record.key!r} is not the key of a job, and is ignored", "invalid_key")
+            return
+        kind = position[3] if position[3] in self._held else _OTHER_KINDS
+        name = partition.names.get(position[2])
+        if name is not None:
+            is_running = name.run.key == record.key and name.run.revision == record.mod_revision
+            if is_running or record.key in name.waiting:
+                return
+        if self._held[kind] >= held_max or not self._is_due(record, int(position[1]) - now_ms):
+            if position[0] < partition.cursors[kind]:
+                partition.cursors[kind] = position[0]
+                self._woken.set()
+            return
+        self._held[kind] += 1
+        if name is not None:
+            name.waiting[record.key] = None
+            return
+        name = partition.names[position[2]] = _Name(JobRun(self._store, self._queue, record, partition.fence))
+        name.task = self._group.create_task(self._run(partition, kind, position[2], name))
+
+    def _is_due(self, record: Record, in_ms: int) -> bool:
+        """A job that was due at once for its writer is also due here, although the writer's clock may be ahead."""
+        if in_ms <= 0:
+            return True
+        job = self._queue.read(record) if in_ms < _AHEAD_MAX_MS else None
+        return job is not None and job.due_ms <= job.created_ms and not job.attempt
+
+    # --- running jobs -------------------------------------------------------------------------------------------------
+
+    async def _run(self, partition: Partition, kind: bytes, named: bytes, name: _Name) -> None:
+        """Do the jobs of one name, one after the other."""
+        try:
+            while True:
+                run = name.run
+                if await self._attempt(run):
+                    if self._ended is not None:
+                        self._ended.add((run.key, run.revision))
+                    record = None
+                else:
+                    await asyncio.sleep(PAUSE_S)
+                    record = await self._current(partition, run.key)
+                while record is None and name.waiting:
+                    key = next(iter(name.waiting))
+                    del name.waiting[key]
+                    self._release(kind, 1)
+                    record = await self._current(partition, key)
+                if record is None:
+                    return
+                name.run = JobRun(self._store, self._queue, record, partition.fence)
+        finally:
+            del partition.names[named]
+            self._release(kind, 1 + len(name.waiting))
+
+    async def _current(self, partition: Partition, key: bytes) -> Record | None:
+        """Return the record of a job as it is now. Return None if it is gone, or the watch has still to bring it, or
+        the partition is being closed."""
+        while partition.is_open:
+            try:
+                record = await self._store.get(key)
+            except KvError:  # the attempt before it, or the watch, has logged this
+                await asyncio.sleep(PAUSE_S)
+            else:
+                is_ours = partition.is_open and record is not None and record.mod_revision < partition.watched_to
+                return record if is_ours else None
+        return None
+
+    def _release(self, kind: bytes, places: int) -> None:
+        before = self._held[kind]
+        self._held[kind] = before - places
+        if before > self._readable_at >= before - places:
+            self._woken.set()

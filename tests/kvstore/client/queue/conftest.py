@@ -1,0 +1,17 @@
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.stores import embedded_store
+
+
+@pytest.fixture
+async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[kvstore.Client]:
+    for module in ("dispatch", "worker"):
+        monkeypatch.setattr(f"kvstore.client.queue.{module}.PAUSE_S", 0.01)
+    async with embedded_store(tmp_path / "store") as opened:
+        yield opened

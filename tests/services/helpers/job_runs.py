@@ -1,0 +1,23 @@
+"""Lets a test read jobs, and call a handler without a worker."""
+
+from __future__ import annotations
+
+import msgspec
+
+import kvstore
+from services.shared.store.owners import Service
+from services.shared.work.jobs import queue_of
+
+decode_job = msgspec.json.Decoder(kvstore.Job).decode
+decode_parked = msgspec.json.Decoder(kvstore.ParkedJob).decode
+
+
+def run_of(store: kvstore.Client, service: Service, record: kvstore.Record) -> kvstore.JobRun:
+    """Return an attempt at the job of a record, by a worker that never loses its lease."""
+    queue = queue_of(service)
+    return kvstore.JobRun(store, queue, record, kvstore.absent(queue.workers_prefix))
+
+
+def write_of(job: kvstore.Job) -> kvstore.Put:
+    """Return the write of a job of the order service."""
+    return queue_of(Service.ORDERS).write(job)
