@@ -6,6 +6,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 import kvstore
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem
@@ -13,6 +15,7 @@ from services.orders.fulfilment import fulfilment_rules as rules
 from services.orders.fulfilment.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
+from services.orders.staff import search
 from services.tools.audit.run import audit
 from tests.services.helpers.many_products import LONGEST_NAME, SKUS, each, stock_all
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
@@ -45,7 +48,9 @@ def _returns(draft: Draft) -> None:
         rules.receive_return(draft, number, None, _all(1000), 0, WHY)
 
 
-async def test_the_largest_order_with_the_most_parts(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_the_largest_order_with_the_most_parts(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await stock_all(store, description="😀" * 2000)
     async with PaidShop(store, tmp_path) as paid:
         staff, buyer, client = paid.staff, paid.buyer, paid.shop.orders
@@ -66,11 +71,16 @@ async def test_the_largest_order_with_the_most_parts(store: kvstore.Client, tmp_
         record = await store.get(f"orders/product/{SKUS[-1]}".encode())
         assert record is not None
         await store.put(record.key, record.value.replace(b"1000000", b"1000001"))
-        other = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
+        with_payment = {"cart_id": cart["id"], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
+        other = await paid.did(buyer, "/v1/orders", with_payment)
         assert other["total"] == order["total"] + QUANTITY_MAX
+        await paid.paid(order)
         for one in (order, other):
-            await paid.paid(one)
             await paid.becomes(one, state="confirmed")
+        monkeypatch.setattr(search, "_LINES_SHOWN_MAX", LINES_MAX)  # a page of large orders ends early
+        first = await paid.get("/v1/orders")
+        second = await paid.get(f"/v1/orders?starting_after={first['next_cursor']}")
+        assert [[one["id"] for one in page["data"]] for page in (first, second)] == [[other["id"]], [order["id"]]]
         await paid.did(buyer, f"/v1/orders/{other['id']}/cancel", {"reason": WHY})
         await paid.becomes(other, state="cancelled")
 
