@@ -1,8 +1,8 @@
 """The buyers. Each one orders with an address, pays, waits until the order is paid, and then orders again.
 
-A buyer learns the result by reading the order. That costs the store one read. (A stream of events would cost it two
-reads and a watch.) The pause before the first read follows the time that recent sales took. So the number of reads for
-a sale is about the same in a fast shop and in a slow one.
+A buyer asks for the payment with `?wait=`, and the shop answers when it has the result. If a shop does not offer that,
+the buyer polls the order. The pause before the first poll follows the time that recent sales took. So the number of
+polls for a sale is about the same in a fast shop and in a slow one.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from msgspec import Struct
 from bench.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.orders import Order
+from services.contracts.states import AT_THE_PROVIDER
+from services.orders.payments.results import WAIT_MAX_S
 from services.shared.web.tokens import TOKEN_TTL_S, Role
 from services.users.signing_keys import KeyRing
 
 _FIRST_USER_ID = 10**15  # as long as real ids, and the same in every run: an aged shop knows its customers
 _ADDRESS = b'{"name":"Customer %d","line1":"%d Bell Yard","city":"London","postal_code":"WC2A 2JR","country":"GB"}'
 _PAYMENT = b'{"token":"tok_ok"}'
-# If the first read finds the order paid, later buyers wait less. If not, this buyer waits longer, and so do later ones.
-# With these factors, about three of four first reads find the order paid.
+# If the first poll finds the order paid, later buyers wait less. If not, this buyer waits longer, and so do later ones.
+# With these factors, about three of four first polls find the order paid.
 _SHORTER, _LONGER = 0.8, 1.5
 _FIRST_GUESS_PER_S = 1000  # sales
 _SALES_TO_ADAPT = 1 / 8  # for each buyer
+_ASK_AGAIN_S = 1.0  # after a wait that ended without a result, as the API asks for
 _PAUSE_MIN_S = 0.005  # no shop is faster under load, and the loop's timers count milliseconds
 
 
@@ -43,7 +46,13 @@ class _Order(Struct, frozen=True):
     captured: int
 
 
+class _Payment(Struct, frozen=True):
+    state: str
+    captured: int
+
+
 _decode = msgspec.json.Decoder(_Order).decode
+_decode_payment = msgspec.json.Decoder(_Payment).decode
 
 
 class Buyers:
@@ -51,13 +60,22 @@ class Buyers:
     `may_order` is not set, no new sale begins."""
 
     def __init__(
-        self, shop: Connections, ring: KeyRing, orders: Iterator[Order], count: int, *, two_requests: bool = False
+        self,
+        shop: Connections,
+        ring: KeyRing,
+        orders: Iterator[Order],
+        count: int,
+        *,
+        waiting: Connections | None = None,
+        two_requests: bool = False,
     ) -> None:
-        """`count` is how many will call `buy`. With `two_requests`, the payment is not sent with the order."""
+        """`count` is how many will call `buy`. `waiting` has a connection for each of them, to wait for a payment.
+        Without it, they poll. With `two_requests`, the payment is not sent with the order."""
         self.paid = self.reads = 0
         self.may_order = asyncio.Event()
         self.may_order.set()
         self._shop = shop
+        self._waiting = waiting
         self._ring = ring
         self._orders = orders
         self._two_requests = two_requests
@@ -80,26 +98,38 @@ class Buyers:
         """Be one buyer, until no order is left. Raises BenchError if a request is refused or an order is not paid."""
         while await self.may_order.wait() and (order := next(self._orders, None)):
             signed_in = self.authorization(order.customer)
-            await self._until_paid(await self._order_and_pay(order, signed_in), signed_in)
+            placed = await self._order_and_pay(order, signed_in)
+            await (self._wait(self._waiting, placed, signed_in) if self._waiting else self._poll(placed.id, signed_in))
             self.paid += 1
 
     def finish(self) -> None:
         """Begin no more sales."""
         self._orders = iter(())
 
-    async def _order_and_pay(self, order: Order, signed_in: bytes) -> int:
+    async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
         payment = b"" if self._two_requests else b',"payment":%b' % _PAYMENT
         body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, payment)
         placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))
         if self._two_requests:
             await self._post(b"POST /v1/orders/%d/payments" % placed.id, signed_in, _PAYMENT)
-        return placed.id
+        return placed
 
     async def _post(self, line: bytes, signed_in: bytes, body: bytes) -> bytes:
         return await self._shop.send(line, signed_in + self._key % next(self._numbers), body)
 
-    async def _until_paid(self, order_id: int, signed_in: bytes) -> None:
+    async def _wait(self, waiting: Connections, order: _Order, signed_in: bytes) -> None:
+        line = b"GET /v1/orders/%d/payments/1?wait=%d" % (order.id, WAIT_MAX_S)
+        while True:  # `measure.py` ends the run if sales stop
+            self.reads += 1
+            payment = _decode_payment(await waiting.send(line, signed_in))
+            if payment.captured == order.total:
+                return
+            if payment.state not in AT_THE_PROVIDER:
+                raise BenchError(f"an order was not paid: {order}, {payment}")
+            await asyncio.sleep(_ASK_AGAIN_S)
+
+    async def _poll(self, order_id: int, signed_in: bytes) -> None:
         # Chance keeps the buyers from moving in step.
         waited_s = pause_s = max(_PAUSE_MIN_S, self._pause_s) * random.uniform(0.8, 1.2)
         enough_s = waited_s * _SHORTER

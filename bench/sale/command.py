@@ -45,13 +45,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--provider-ms", type=between(0, 2000), default=0, help="how long the provider takes for a call (default: 0)")
     add("--workers", type=between(1, 64), default=1, help="processes that do the jobs (default: 1)")
     add("--two-requests", action="store_true", help="first order, then pay; otherwise one request does both")
+    add("--poll", action="store_true", help="buyers poll their order; otherwise they wait for the payment")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and in turn with it each option by itself")
     add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"also measure some of {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
     add(
-        "--buyers", type=between(1, 20_000),
+        "--buyers", type=between(1, 10_000),
         help=f"buyers at a time (default: {BUYERS}, and {_BUYERS_PER_PROVIDER_MS} for each ms of the provider)",
     )  # fmt: skip
     add("--rounds", type=between(0, 100), help="how often each is measured (default: 3, and 1 for a replay)")
@@ -68,6 +69,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
         f"{options.workers} workers": {"workers": options.workers},
         "two requests": {"two_requests": options.two_requests},
+        "polling": {"polls": options.poll},
         f"after {options.aged:,} sales": {"aged": options.aged},
     }
     changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}

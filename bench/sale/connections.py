@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import Counter
 from typing import cast
 
 from bench.results import BenchError
 
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+_CODE = re.compile(rb'"code": *"(\w+)"')
 # A client sends a request again if the shop says that it is busy. Together the pauses are half a minute.
 _PAUSES_S = tuple(0.05 * 1.5**turn for turn in range(14))
 
@@ -17,12 +19,20 @@ class Connections:
     """At most `count` connections to a port of this machine. Requests wait for a free one, as they do in a proxy."""
 
     def __init__(self, port: int, count: int) -> None:
-        self.repeated = 0  # requests that were sent again
+        self.repeated = Counter[str]()  # requests that were sent again, by the code of the problem
         self._port = port
         self._all = [_Connection() for _ in range(count)]
         self._free: asyncio.Queue[_Connection] = asyncio.Queue()
         for connection in self._all:
             self._free.put_nowait(connection)
+
+    async def open(self) -> None:
+        """Open all connections now, and not when they are first used. Raises BenchError."""
+        try:
+            for connection in self._all:
+                await connection.open(self._port)
+        except OSError as error:
+            raise BenchError(f"cannot open {len(self._all):,} connections: {error}") from None
 
     async def send(self, line: bytes, headers: bytes, body: bytes = b"") -> bytes:
         """Send a request such as `GET /path`, and return the body of the answer. Each header ends with CRLF.
@@ -45,7 +55,8 @@ class Connections:
                 return answer
             if status != 503:
                 break
-            self.repeated += 1
+            code = _CODE.search(answer)
+            self.repeated[code[1].decode() if code else "503"] += 1
             await asyncio.sleep(pause_s)
         raise BenchError(f"{line.decode()} was answered {status}: {answer[:400]!r}")
 

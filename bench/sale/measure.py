@@ -11,6 +11,7 @@ import itertools
 import secrets
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -28,11 +29,12 @@ from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
 from bench.sale.system import SaleSystem, Setup
 from services.shared.events.signatures import new_secret
+from services.shared.web.connections import raise_descriptor_limit
 from services.users.signing_keys import KeyRing
 
 WORKLOAD = "paid sales"
 BUYERS = 256
-CONNECTIONS = 256  # that all buyers share
+CONNECTIONS = 256  # that all buyers share; to wait for a payment, each has one more
 _WEBHOOKS_WAITING_MAX = 256  # a few hundredths of the sales of a window
 _TICK_S = 0.05
 _PROGRESS_S = 5.0
@@ -48,6 +50,7 @@ class Run(Struct, frozen=True, kw_only=True):
     workers: int = 1
     provider_ms: int = 0
     two_requests: bool = False
+    polls: bool = False
     warmup_s: float = 2.0
     window_s: float = 5.0
     sales: int = 0
@@ -68,6 +71,7 @@ class _Counts(Struct, frozen=True):
 def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: Callable[[str], None]) -> Measurement:
     """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
     something."""
+    raise_descriptor_limit()
     port, provider_port = free_ports(2)
     key = secrets.token_urlsafe(24)
     setup = Setup(
@@ -111,10 +115,18 @@ class _Load:
         self._run = run
         self._say = say
         self._shop = Connections(setup.port, CONNECTIONS)
+        self._waiting = Connections(setup.port, run.buyers)
         self._provider = Connections(provider_port, 1)
         self._provider_key = f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
-        self._buyers = Buyers(self._shop, setup.ring, orders, run.buyers, two_requests=run.two_requests)
+        self._buyers = Buyers(
+            self._shop,
+            setup.ring,
+            orders,
+            run.buyers,
+            waiting=None if run.polls else self._waiting,
+            two_requests=run.two_requests,
+        )
         for order in demand.orders:  # signing in is not a part of a sale
             self._buyers.authorization(order.customer)
         self._buying: list[asyncio.Task[None]] = []
@@ -125,10 +137,13 @@ class _Load:
 
     async def run(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[Measurement, int]:
         """Return the figures, and the number of all sales."""
-        with closing(self._shop), closing(self._provider):
+        with closing(self._shop), closing(self._waiting), closing(self._provider):
             if self._run.provider_ms:
                 slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
                 await self._provider.send(b"PUT /control/failures", self._provider_key, slow)
+            await self._shop.open()
+            if not self._run.polls:
+                await self._waiting.open()
             before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
             self._buying = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
@@ -141,10 +156,11 @@ class _Load:
         busy, whole_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - begun_s, self._buyers.paid
         if self._webhooks.delivered < sales:
             raise BenchError(f"the shop took only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
+        repeated = self._shop.repeated + self._waiting.repeated + Counter(webhook=self._webhooks.failed_attempts)
         self._say(
             f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; for each "
             f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
-            f"{self._shop.repeated + self._webhooks.failed_attempts:,} requests were sent again; "
+            f"sent again: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
             f"buyers waited for webhooks {self._held_ticks / self._ticks:.0%} of the time"
         )
         counted, seconds = window or (sales, whole_s)

@@ -35,7 +35,7 @@ C3,85A,Mug,-1,2.55,17.0
 """
 
 
-async def sell_once(*answers: tuple[int, dict[str, Any]]) -> tuple[Buyers, list[web.Request]]:
+async def sell_once(*answers: tuple[int, dict[str, Any]], polls: bool = True) -> tuple[Buyers, list[web.Request]]:
     """Let one buyer buy from a shop that gives these answers."""
     requests: list[web.Request] = []
 
@@ -50,7 +50,7 @@ async def sell_once(*answers: tuple[int, dict[str, Any]]) -> tuple[Buyers, list[
     async with TestServer(app) as server:
         assert server.port is not None
         with closing(Connections(server.port, 1)) as shop:
-            buyers = Buyers(shop, KeyRing.new(), iter(orders.made_up().orders[:1]), 1)
+            buyers = Buyers(shop, KeyRing.new(), iter(orders.made_up().orders[:1]), 1, waiting=None if polls else shop)
             await buyers.buy()
     return buyers, requests
 
@@ -58,6 +58,13 @@ async def sell_once(*answers: tuple[int, dict[str, Any]]) -> tuple[Buyers, list[
 async def test_a_sale_counts_only_when_its_whole_price_is_captured() -> None:
     buyers, _ = await sell_once((201, PENDING), (200, PENDING), (200, AUTHORISED), (200, CAPTURED))
     assert (buyers.paid, buyers.reads) == (1, 3)
+
+
+async def test_a_buyer_who_waits_counts_a_captured_payment_and_no_failed_one() -> None:
+    buyers, (_, waited) = await sell_once((201, PENDING), (200, {"state": "captured", "captured": 100}), polls=False)
+    assert (buyers.paid, waited.path) == (1, "/v1/orders/7/payments/1")
+    with pytest.raises(BenchError, match=r"not paid.*failed"):
+        await sell_once((201, PENDING), (200, {"state": "failed", "captured": 0}), polls=False)
 
 
 async def test_a_busy_shop_gets_the_same_request_again() -> None:
