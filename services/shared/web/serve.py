@@ -44,6 +44,9 @@ from services.shared.web.runner import ServiceRunner
 
 WORKERS_MAX: Final = 64  # one for each core of a very large machine
 BACKLOG: Final = 1024  # after a change of the store's leader, many clients connect at the same moment
+# uvloop accepts one connection in a turn of the loop for each descriptor of a socket. The turns of a busy service take
+# 20 ms and more, so with one descriptor a full backlog would wait for 20 s. With these it waits for about a second.
+ACCEPTS_PER_TURN: Final = 16
 # With Python's defaults, the garbage collector ran after every 18 orders, and took a tenth of the service's time. Few
 # objects of a request are cyclic.
 _GC_THRESHOLDS: Final = (20_000, 50, 100)
@@ -209,6 +212,9 @@ async def listening(
         site = web.TCPSite(runner, host, port, backlog=BACKLOG, reuse_port=shared_port or None)
         try:
             await site.start()
+            for sock in cast(asyncio.Server, site._server).sockets:  # aiohttp has no other way to them
+                for _ in range(ACCEPTS_PER_TURN - 1):
+                    await web.SockSite(runner, sock.dup(), backlog=BACKLOG).start()
         except OSError as error:
             raise cannot_listen(error, host, port) from None
         log.info("listening", url=f"{scheme}://{_bound(runner)}", pid=os.getpid())

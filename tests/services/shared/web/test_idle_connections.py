@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import aiohttp
@@ -11,6 +13,7 @@ from aiohttp import web
 
 from services.shared.web import connections
 from services.shared.web.connections import BoundedRunner, outgoing
+from services.shared.web.serve import listening
 from tests.cluster.harness import free_ports
 from tests.idle_connections import idle_connections
 from tests.kvstore.system.test_sockets import keeps_alive
@@ -75,3 +78,15 @@ async def test_the_longest_idle_connection_makes_room(
         assert held.accepted == [True, True]
     finally:
         await runner.cleanup()
+
+
+async def test_a_busy_service_accepts_many_connections_in_each_turn_of_its_loop() -> None:
+    runner, turns = BoundedRunner(web.Application()), 0
+    async with listening(runner, "127.0.0.1", 0):
+        with ExitStack() as clients:
+            for _ in range(100):
+                clients.enter_context(socket.create_connection(runner.addresses[0]))
+            while len(runner.bounded_server.connections) < 100 and turns < 50:
+                await asyncio.sleep(0)
+                turns += 1
+    assert turns < 50
