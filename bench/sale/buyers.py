@@ -1,8 +1,8 @@
 """The buyers. Each one orders with an address, pays, waits until the order is paid, and then orders again.
 
-A buyer asks for the payment with `?wait=`, and the shop answers when it has the result. If a shop does not offer that,
-the buyer polls the order. The pause before the first poll follows the time that recent sales took. So the number of
-polls for a sale is about the same in a fast shop and in a slow one.
+A buyer sends `?wait=`, and the shop answers when the payment has a result. If a shop does not offer that, the buyer
+polls the order. The pause before the first poll follows the time that recent sales took. So the number of polls for a
+sale is about the same in a fast shop and in a slow one.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from services.users.signing_keys import KeyRing
 
 _FIRST_USER_ID = 10**15  # as long as real ids, and the same in every run: an aged shop knows its customers
 _ADDRESS = b'{"name":"Customer %d","line1":"%d Bell Yard","city":"London","postal_code":"WC2A 2JR","country":"GB"}'
+_WAIT = b"?wait=%d" % WAIT_MAX_S
 _PAYMENT = b'{"token":"tok_ok"}'
 # If the first poll finds the order paid, later buyers wait less. If not, this buyer waits longer, and so do later ones.
 # With these factors, about three of four first polls find the order paid.
@@ -56,8 +57,8 @@ _decode_payment = msgspec.json.Decoder(_Payment).decode
 
 
 class Buyers:
-    """`paid` counts the orders whose whole price was captured, and `reads` the requests that asked for that. While
-    `may_order` is not set, no new sale begins."""
+    """`paid` counts the orders whose whole price was captured, and `reads` the further requests that asked for that.
+    While `may_order` is not set, no new sale begins."""
 
     def __init__(
         self,
@@ -66,16 +67,16 @@ class Buyers:
         orders: Iterator[Order],
         count: int,
         *,
-        waiting: Connections | None = None,
-        two_requests: bool = False,
+        polls: bool,
+        two_requests: bool,
     ) -> None:
-        """`count` is how many will call `buy`. `waiting` has a connection for each of them, to wait for a payment.
-        Without it, they poll. With `two_requests`, the payment is not sent with the order."""
+        """`count` is how many will call `buy`. Unless they poll, `shop` needs a connection for each of them. With
+        `two_requests`, the payment is not sent with the order."""
         self.paid = self.reads = 0
         self.may_order = asyncio.Event()
         self.may_order.set()
         self._shop = shop
-        self._waiting = waiting
+        self._polls = polls
         self._ring = ring
         self._orders = orders
         self._two_requests = two_requests
@@ -99,7 +100,8 @@ class Buyers:
         while await self.may_order.wait() and (order := next(self._orders, None)):
             signed_in = self.authorization(order.customer)
             placed = await self._order_and_pay(order, signed_in)
-            await (self._wait(self._waiting, placed, signed_in) if self._waiting else self._poll(placed.id, signed_in))
+            if placed.captured != placed.total:
+                await (self._poll(placed.id, signed_in) if self._polls else self._wait(placed, signed_in))
             self.paid += 1
 
     def finish(self) -> None:
@@ -108,21 +110,22 @@ class Buyers:
 
     async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
-        payment = b"" if self._two_requests else b',"payment":%b' % _PAYMENT
-        body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, payment)
-        placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))
         if self._two_requests:
+            body = b'{"lines":%b,"ship_to":%b}' % (order.lines, address)
+            placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))
             await self._post(b"POST /v1/orders/%d/payments" % placed.id, signed_in, _PAYMENT)
-        return placed
+            return placed
+        body = b'{"lines":%b,"ship_to":%b,"payment":%b}' % (order.lines, address, _PAYMENT)
+        return _decode(await self._post(b"POST /v1/orders" + (b"" if self._polls else _WAIT), signed_in, body))
 
     async def _post(self, line: bytes, signed_in: bytes, body: bytes) -> bytes:
         return await self._shop.send(line, signed_in + self._key % next(self._numbers), body)
 
-    async def _wait(self, waiting: Connections, order: _Order, signed_in: bytes) -> None:
-        line = b"GET /v1/orders/%d/payments/1?wait=%d" % (order.id, WAIT_MAX_S)
+    async def _wait(self, order: _Order, signed_in: bytes) -> None:
+        line = b"GET /v1/orders/%d/payments/1%b" % (order.id, _WAIT)
         while True:  # `measure.py` ends the run if sales stop
             self.reads += 1
-            payment = _decode_payment(await waiting.send(line, signed_in))
+            payment = _decode_payment(await self._shop.send(line, signed_in))
             if payment.captured == order.total:
                 return
             if payment.state not in AT_THE_PROVIDER:

@@ -26,9 +26,9 @@ from bench.sale.system import SaleSystem
 from services.contracts.orders import LINES_MAX
 
 OURS = "ours"
-# While the provider takes its time, more buyers are needed to keep the shop busy. These do it up to 2,500 sales a
-# second, with the time that they wait too long.
-_BUYERS_PER_PROVIDER_MS = 4
+# While the provider takes its time, more buyers are needed to keep the shop busy. These do it up to 3,000 sales a
+# second.
+_BUYERS_PER_PROVIDER_MS = 3
 
 
 class Variant(Struct, frozen=True):
@@ -82,7 +82,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         Variant(name, replace(run, buyers=options.buyers or BUYERS + _BUYERS_PER_PROVIDER_MS * run.provider_ms))
         for name, run in runs.items()
     ]
-    load = replace(ours[0].run, aged=0)  # a peer is always new
+    load = replace(ours[0].run, aged=0, polls=True)  # a peer is always new, and has no `?wait=`
     return ours + [Variant(name, load, system) for name, system in map(peer.SYSTEMS.__getitem__, options.peers)]
 
 

@@ -34,7 +34,7 @@ from services.users.signing_keys import KeyRing
 
 WORKLOAD = "paid sales"
 BUYERS = 256
-CONNECTIONS = 256  # that all buyers share; to wait for a payment, each has one more
+CONNECTIONS = 256  # that buyers share if they poll
 _WEBHOOKS_WAITING_MAX = 256  # a few hundredths of the sales of a window
 _TICK_S = 0.05
 _PROGRESS_S = 5.0
@@ -114,8 +114,7 @@ class _Load:
     def __init__(self, setup: Setup, provider_port: int, run: Run, demand: Demand, say: Callable[[str], None]) -> None:
         self._run = run
         self._say = say
-        self._shop = Connections(setup.port, CONNECTIONS)
-        self._waiting = Connections(setup.port, run.buyers)
+        self._shop = Connections(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
         self._provider = Connections(provider_port, 1)
         self._provider_key = f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
@@ -124,7 +123,7 @@ class _Load:
             setup.ring,
             orders,
             run.buyers,
-            waiting=None if run.polls else self._waiting,
+            polls=run.polls,
             two_requests=run.two_requests,
         )
         for order in demand.orders:  # signing in is not a part of a sale
@@ -137,13 +136,11 @@ class _Load:
 
     async def run(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[Measurement, int]:
         """Return the figures, and the number of all sales."""
-        with closing(self._shop), closing(self._waiting), closing(self._provider):
+        with closing(self._shop), closing(self._provider):
             if self._run.provider_ms:
                 slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
                 await self._provider.send(b"PUT /control/failures", self._provider_key, slow)
             await self._shop.open()
-            if not self._run.polls:
-                await self._waiting.open()
             before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
             self._buying = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
@@ -156,7 +153,7 @@ class _Load:
         busy, whole_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - begun_s, self._buyers.paid
         if self._webhooks.delivered < sales:
             raise BenchError(f"the shop took only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
-        repeated = self._shop.repeated + self._waiting.repeated + Counter(webhook=self._webhooks.failed_attempts)
+        repeated = self._shop.repeated + Counter(webhook=self._webhooks.failed_attempts)
         self._say(
             f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; for each "
             f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "

@@ -50,7 +50,7 @@ async def sell_once(*answers: tuple[int, dict[str, Any]], polls: bool = True) ->
     async with TestServer(app) as server:
         assert server.port is not None
         with closing(Connections(server.port, 1)) as shop:
-            buyers = Buyers(shop, KeyRing.new(), iter(orders.made_up().orders[:1]), 1, waiting=None if polls else shop)
+            buyers = Buyers(shop, KeyRing.new(), iter(orders.made_up().orders[:1]), 1, polls=polls, two_requests=False)
             await buyers.buy()
     return buyers, requests
 
@@ -61,6 +61,8 @@ async def test_a_sale_counts_only_when_its_whole_price_is_captured() -> None:
 
 
 async def test_a_buyer_who_waits_counts_a_captured_payment_and_no_failed_one() -> None:
+    buyers, [ordered] = await sell_once((201, CAPTURED), polls=False)
+    assert (buyers.paid, buyers.reads, "wait" in ordered.query) == (1, 0, True)
     buyers, (_, waited) = await sell_once((201, PENDING), (200, {"state": "captured", "captured": 100}), polls=False)
     assert (buyers.paid, waited.path) == (1, "/v1/orders/7/payments/1")
     with pytest.raises(BenchError, match=r"not paid.*failed"):
