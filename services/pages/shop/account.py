@@ -18,7 +18,7 @@ from services.pages.wording import N_
 from services.shared.web import paging
 
 ORDERS_SHOWN: Final = 20
-_EXPORTED_PAGES_MAX: Final = 50  # 5,000 orders, some 3 MB. The export says if there are more
+_EXPORTED_PAGES_MAX: Final = 50  # 5,000 orders or 125,000 lines, 3 to 25 MB. The export says if there are more
 _ME: Final = "/v1/users/me"
 
 
