@@ -35,7 +35,6 @@ from services.users.signing_keys import KeyRing
 WORKLOAD = "paid sales"
 BUYERS = 256
 CONNECTIONS = 256  # that buyers share if they poll
-_WEBHOOKS_WAITING_MAX = 256  # a few hundredths of the sales of a window
 _TICK_S = 0.05
 _PROGRESS_S = 5.0
 _HANGS_S = 60.0  # without a sale or a webhook
@@ -199,7 +198,7 @@ class _Load:
             if self._failures:
                 raise self._failures[0]
             self._ticks += 1
-            if self._webhooks.waiting > _WEBHOOKS_WAITING_MAX:
+            if self._webhooks.waiting > self._run.buyers:  # up to one for each sale is a part of the normal flow
                 self._held_ticks += 1
                 self._buyers.may_order.clear()
             else:
