@@ -12,7 +12,7 @@ import secrets
 import subprocess
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, chdir, closing
 from urllib.parse import quote
 
 import msgspec
@@ -29,11 +29,10 @@ from services.shared.private_files import access_key
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.web.public_keys import COPY_KEY
+from services.shared.web.public_keys import COPY_KEY, copy_of
 from services.shared.web.tokens import Role
 from services.tools.access_keys import give_access
 from services.tools.audit.run import Report
-from services.users.records import encode
 from services.users.signing_keys import SIGNING_KEYS
 
 _PRODUCTS_AT_ONCE = 16
@@ -125,7 +124,8 @@ class Shop:
                 await store.access_add(ADMIN, admin=True, secret=secret)
             await give_access(self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access")
         async with kvstore.connect(self._url(ADMIN)) as store:
-            await store.put(COPY_KEY, encode(self._setup.ring.public()))
+            with chdir(self._setup.directory):  # the master key of the order service is a file there
+                await store.put(COPY_KEY, await copy_of(store, self._setup.ring.public()))
 
     async def _put_products(self) -> None:
         """Create the products and their stock through the service, as staff do."""

@@ -131,6 +131,7 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     restarted = FetchedKeys(shop.orders_store, "http://127.0.0.1:1")  # while the user service is down
     with pytest.raises(Problem, match="cannot be asked"):
         await restarted.find(own_key.kid)
+    assert await FetchedKeys(shop.orders_store, "").find(own_key.kid) is None  # with an empty --users-url
 
     # Forge tokens: with these keys, with each secret as the key of an HMAC, and without a signature.
     claims = jwt.decode(admin.account_token, options={"verify_signature": False})

@@ -67,6 +67,15 @@ class _Copy(KeySet, frozen=True):
     mac: str = ""
 
 
+async def copy_of(store: kvstore.Client, keys: KeySet) -> bytes:
+    """Return the value for `COPY_KEY`. It needs the master key of the order service. Raises `kvstore.KvError`."""
+    return encode(_Copy(keys.keys, await _mac_of(store, keys)))
+
+
+async def _mac_of(store: kvstore.Client, keys: KeySet) -> str:
+    return await personal_data(store, Service.ORDERS).pseudonym(f"public keys {encode(keys).decode()}")
+
+
 class PublicKeys(ABC):
     """The keys that a process knows. Make one per process."""
 
@@ -137,8 +146,8 @@ class PublicKeys(ABC):
 
 
 class FetchedKeys(PublicKeys):
-    """The keys that the user service at `users_url` publishes. If that is empty, only the store's copy is used, and
-    it needs no MAC. That is for tests and benchmarks."""
+    """The keys that the user service at `users_url` publishes. If that is empty, only the store's copy is used, which
+    `copy_of` has to make. That is for tests and benchmarks."""
 
     def __init__(self, store: kvstore.Client, users_url: str, clock_s: Callable[[], float] = time.monotonic) -> None:
         super().__init__(store, clock_s)
@@ -184,7 +193,7 @@ class FetchedKeys(PublicKeys):
         self._take(fetched)
         self._copy_revision = max(self._copy_revision, revision)
         if fetched != copy:  # if another process has written meanwhile, its keys may be newer
-            value = encode(_Copy(fetched.keys, await self._mac_of(fetched)))
+            value = await copy_of(self.store, fetched)
             await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, value)])
         return True
 
@@ -200,16 +209,13 @@ class FetchedKeys(PublicKeys):
         except (msgspec.DecodeError, UnicodeDecodeError):
             stored = _Copy(())
         copy = KeySet(stored.keys)
-        if self._url and not hmac.compare_digest(stored.mac.encode(), (await self._mac_of(copy)).encode()):
+        if not hmac.compare_digest(stored.mac.encode(), (await _mac_of(self.store, copy)).encode()):
             log.error("the store's copy of the public keys is not from this service, and is not used")
             return None, record.mod_revision
         if (takes or not self._keys) and record.mod_revision > self._copy_revision:
             self._copy_revision = record.mod_revision
             self._take(copy)
         return copy, record.mod_revision
-
-    async def _mac_of(self, keys: KeySet) -> str:
-        return await personal_data(self.store, Service.ORDERS).pseudonym(f"public keys {encode(keys).decode()}")
 
     async def _fetch(self) -> KeySet | None:
         """Return the keys of the user service, or None if it does not give them. Logs the first failure of a row."""
