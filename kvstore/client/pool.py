@@ -56,7 +56,7 @@ from kvstore.protocol.codec import (
 from kvstore.protocol.errors import KvError, error_for
 from kvstore.protocol.model import NodeStatus
 from kvstore.system.backoff import backoff_s
-from kvstore.system.certificates import LOOK_S
+from kvstore.system.certificates import POLL_S
 from kvstore.system.countdown import Countdown
 
 # A node answers the handshake at once. A process that accepts the connection and stays silent is stopped, or not a
@@ -226,13 +226,13 @@ class Link:
         self._handshaking.start(HANDSHAKE_TIMEOUT_S, self.close, "the node accepted the connection and did not answer")
         key = self._pool.credentials
         if key is not None and key.file is not None:
-            self._renewing.start(LOOK_S, self._follow, key, key.newest_secret)
+            self._renewing.start(POLL_S, self._follow, key, key.newest_secret)
         channel.send(self._pool.hello(), self)
 
     def _follow(self, key: Credentials, shown: str) -> None:
         """Connect again when the file has a new secret. So no request fails when the old one ends."""
         if key.newest_secret == shown:
-            self._renewing.start(LOOK_S, self._follow, key, shown)
+            self._renewing.start(POLL_S, self._follow, key, shown)
         else:
             self.close("the access key has a new secret")
 

@@ -26,9 +26,9 @@ from kvstore.protocol.errors import KvError, Refused
 # a long pause of its disk or its interpreter. If clients gave up earlier, an overloaded node would do its work twice.
 SILENCE_S = 2.0
 # The connection is checked this often within that time. The first check that finds it silent sends a probe.
-SILENT_LOOKS_MAX = 8
+SILENT_POLLS_MAX = 8
 # If only watches are open, the node owes nothing. Then it gets a probe after this many silent checks: once a second.
-IDLE_LOOKS_MAX = 4
+IDLE_POLLS_MAX = 4
 
 
 class _SignOfLife:
@@ -66,8 +66,8 @@ class ClientProtocol(asyncio.Protocol):
         self._flush_scheduled = False
         self._writable = True
         self._heard = False
-        self._silent_looks = 0
-        self._idle_looks = 0
+        self._silent_polls = 0
+        self._idle_polls = 0
         self._written_bytes = 0  # since the last check
         self._unsent_bytes = 0  # at the last check
         self._watch: asyncio.TimerHandle | None = None
@@ -86,8 +86,8 @@ class ClientProtocol(asyncio.Protocol):
         self.tell(frame)
         if self._watch is None:
             self._heard = False
-            self._idle_looks = self._silent_looks = self._unsent_bytes = self._written_bytes = 0
-            self._watch = self._loop.call_later(self._silence_s / SILENT_LOOKS_MAX, self._look)
+            self._idle_polls = self._silent_polls = self._unsent_bytes = self._written_bytes = 0
+            self._watch = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
 
     def tell(self, frame: ClientFrame) -> None:
         if self._transport is None or self._reason:
@@ -102,7 +102,7 @@ class ClientProtocol(asyncio.Protocol):
 
     @property
     def silent(self) -> bool:
-        return self._silent_looks > 0
+        return self._silent_polls > 0
 
     def close(self, reason: str) -> None:
         self._reason = self._reason or reason
@@ -166,7 +166,7 @@ class ClientProtocol(asyncio.Protocol):
         self._written_bytes += len(data)
         self._transport.write(data)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Check whether the node is silent."""
         receivers = self._receivers
         if not (receivers.calls or receivers.watches) or self._transport is None:
@@ -179,21 +179,21 @@ class ClientProtocol(asyncio.Protocol):
         waited_bytes, self._unsent_bytes = self._unsent_bytes, unsent_bytes
         written_bytes, self._written_bytes = self._written_bytes, 0
         if self._heard or (waited_bytes and unsent_bytes < waited_bytes + written_bytes):
-            self._silent_looks = self._idle_looks = 0
+            self._silent_polls = self._idle_polls = 0
         elif not receivers.calls:
             # The node owes nothing to watches. After a probe it owes an answer, and the next checks count.
-            self._idle_looks += 1
-            if self._idle_looks >= IDLE_LOOKS_MAX:
-                self._idle_looks = 0
+            self._idle_polls += 1
+            if self._idle_polls >= IDLE_POLLS_MAX:
+                self._idle_polls = 0
                 self.send(StatusRequest(self._next_id()), _SIGN_OF_LIFE)
         else:
-            self._silent_looks += 1
-            if self._silent_looks >= SILENT_LOOKS_MAX:
+            self._silent_polls += 1
+            if self._silent_polls >= SILENT_POLLS_MAX:
                 self.close(f"the node sent nothing for {self._silence_s} s")
                 return
-            if self._silent_looks == 1:
+            if self._silent_polls == 1:
                 self.send(StatusRequest(self._next_id()), _SIGN_OF_LIFE)
         self._heard = False
-        self._watch = self._loop.call_later(self._silence_s / SILENT_LOOKS_MAX, self._look)
-        if self._silent_looks:
+        self._watch = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
+        if self._silent_polls:
             self._silent()

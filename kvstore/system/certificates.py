@@ -24,8 +24,8 @@ from kvstore.system.paths import absolute_path
 from kvstore.system.private import check_private
 from kvstore.system.x509 import Authorities, Certificate, authorities_in, claimed_by, shown_by
 
-# New files are noticed after this time. To look costs some microseconds, at a new connection.
-LOOK_S = 1.0
+# New files are noticed after this time. A poll costs some microseconds, at a new connection.
+POLL_S = 1.0
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME. The module ssl has no name for it.
 _ANY_TIME = ssl.VerifyFlags(0x200000)
 
@@ -101,8 +101,8 @@ class Kept(Generic[T]):
         self._make = make
         self._report = report
         self._monotonic = monotonic
-        self._looked_at = monotonic()
-        self._seen = self._look()
+        self._polled_at = monotonic()
+        self._seen = self._identities()
         self._wrong: object = None
         self._reported: object = None
         self._made = make()
@@ -110,9 +110,9 @@ class Kept(Generic[T]):
     def get(self, *, at_once: bool = False) -> T:
         """Return the newest result. With `at_once`, it also has a change of the last second."""
         now = self._monotonic()
-        if at_once or now - self._looked_at >= LOOK_S:
-            self._looked_at = now
-            seen = self._look()
+        if at_once or now - self._polled_at >= POLL_S:
+            self._polled_at = now
+            seen = self._identities()
             if seen != self._seen:
                 self._renew(seen)
         return self._made
@@ -130,7 +130,7 @@ class Kept(Generic[T]):
         else:
             self._seen, self._wrong, self._reported = seen, None, None
 
-    def _look(self) -> object:
+    def _identities(self) -> object:
         """Return something that changes whenever one of the files does."""
         return tuple(_identity(path) for path in self._paths)
 

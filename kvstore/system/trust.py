@@ -11,7 +11,7 @@ from time import time
 from typing import Protocol
 
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.system.certificates import LOOK_S
+from kvstore.system.certificates import POLL_S
 from kvstore.system.countdown import Cancellable
 from kvstore.system.x509 import Authorities, Certificate, Purpose
 
@@ -60,7 +60,7 @@ class Trust:
         """Judge this connection again and again, until `remove`."""
         self._open.setdefault(certificate, set()).add(connection)
         if self._timer is None:
-            self._timer = call_later(LOOK_S, self._tick, call_later)
+            self._timer = call_later(POLL_S, self._tick, call_later)
 
     def remove(self, connection: Open, certificate: Certificate) -> None:
         self._open[certificate].remove(connection)
@@ -77,7 +77,7 @@ class Trust:
             self._review()
 
     def _tick(self, call_later: Callable[..., Cancellable]) -> None:
-        self._timer = call_later(LOOK_S, self._tick, call_later)
+        self._timer = call_later(POLL_S, self._tick, call_later)
         self._review()
 
     def _review(self) -> None:

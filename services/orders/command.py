@@ -9,6 +9,7 @@ from typing import Any
 import click
 import uvloop
 
+from services.orders.catalogue.limits import Limits
 from services.shared.command_line import (
     INSECURE_HELP,
     Commands,
@@ -21,6 +22,7 @@ from services.shared.command_line import (
     serving_options,
     webhook_network_option,
 )
+from services.shared.local_shop import ORDERS_PORT, SANDBOX_URL, USERS_URL
 from services.shared.options import print_done
 from services.shared.store.owners import Service
 from services.shared.web.serve import check_service_url
@@ -28,7 +30,7 @@ from services.shared.web.serve import check_service_url
 
 def provider_options(command: F) -> F:
     command = click.option(
-        "--psp-url", envvar="SANDBOX_PSP_URL", default="http://127.0.0.1:8003", show_default=True,
+        "--psp-url", envvar="SANDBOX_PSP_URL", default=SANDBOX_URL, show_default=True,
         help="Address of the sandbox payment provider.",
     )(command)  # fmt: skip
     return click.option(
@@ -38,11 +40,11 @@ def provider_options(command: F) -> F:
 
 @click.group(cls=Commands, invoke_without_command=True)
 @endpoints_option("orders")
-@serving_options(8002)
+@serving_options(ORDERS_PORT)
 @allowance_option(4096)
 @webhook_network_option
 @click.option(
-    "--users-url", default="http://127.0.0.1:8001", show_default=True,
+    "--users-url", default=USERS_URL, show_default=True,
     help="Address of the user service, which publishes the keys that verify tokens.",
 )  # fmt: skip
 @provider_options
@@ -56,19 +58,19 @@ def provider_options(command: F) -> F:
 @click.option(
     "--order-pieces",
     type=click.IntRange(1),
-    default=1_000_000,
+    default=Limits().order_pieces,
     show_default=True,
     help="The most pieces of one product in an order.",
 )
 @click.option(
     "--unpaid-orders",
     type=click.IntRange(1),
-    default=10,
+    default=Limits().unpaid_orders,
     show_default=True,
     help="A customer with this many unpaid orders in a day cannot order scarce products.",
 )
 @click.option(
-    "--unpaid-pieces", type=click.IntRange(1), default=10, show_default=True,
+    "--unpaid-pieces", type=click.IntRange(1), default=Limits().unpaid_pieces, show_default=True,
     help="The most pieces of a scarce product that a customer's unpaid orders may hold.",
 )  # fmt: skip
 def main(
@@ -100,7 +102,6 @@ def main(
       SANDBOX_PSP_WEBHOOK_SECRETS  the same
     """
     from services.orders.app import Settings, create_app
-    from services.orders.catalogue.limits import Limits
     from services.orders.payments.loading import load_provider
     from services.shared.events.signatures import users_secrets
 

@@ -14,14 +14,15 @@ from services.shared.command_line import (
     serving_options,
     users_endpoints_option,
 )
+from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.shared.web.serve import check_service_url, is_loopback
 
 
 @click.command(cls=Command)
 @endpoints_option("pages")
 @serving_options(8000)
-@click.option("--users-url", default="http://127.0.0.1:8001", show_default=True, help="Address of the user service.")
-@click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True, help="Address of the order service.")
+@click.option("--users-url", default=USERS_URL, show_default=True, help="Address of the user service.")
+@click.option("--orders-url", default=ORDERS_URL, show_default=True, help="Address of the order service.")
 @click.option("--name", default="kvstore shop", show_default=True, help="The name of the shop, on each page.")
 @click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
 @click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")

@@ -1,4 +1,4 @@
-"""Where the shop of `make run` has its stores. A command uses them if nobody tells it of another store."""
+"""Where the shop of `make run` has its services and stores. A command uses them if nobody tells it of others."""
 
 from __future__ import annotations
 
@@ -11,6 +11,10 @@ from msgspec import Struct
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.owners import Service
 
+USERS_PORT, ORDERS_PORT, SANDBOX_PORT = 8001, 8002, 8003
+USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
+ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
+SANDBOX_URL: Final = f"http://127.0.0.1:{SANDBOX_PORT}"
 EXAMPLES: Final = "examples"  # the access key for programs of your own
 USERS_STORE: Final = "users-store"  # with `make run STORES=2`: a directory in `data`, and a line of the Procfile
 

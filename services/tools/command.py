@@ -16,6 +16,7 @@ from services.shared.command_line import (
     endpoints_option,
     users_endpoints_option,
 )
+from services.shared.local_shop import ORDERS_URL, SANDBOX_PORT, SANDBOX_URL, USERS_URL
 from services.shared.options import drop_output, print_done
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
@@ -68,7 +69,7 @@ def audit(
 
 @main.command("sandbox-psp")
 @click.option("--host", default="127.0.0.1", show_default=True)
-@click.option("--port", type=click.IntRange(0, 65535), default=8003, show_default=True)
+@click.option("--port", type=click.IntRange(0, 65535), default=SANDBOX_PORT, show_default=True)
 @click.option("--insecure", is_flag=True, help=INSECURE_HELP)
 @click.option("--data-dir", type=click.Path(path_type=Path), default="data/sandbox-psp", show_default=True)
 @click.option(
@@ -158,11 +159,9 @@ def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: 
 
 
 @main.command()
-@click.option("--users-url", default="http://127.0.0.1:8001", show_default=True)
-@click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True)
-@click.option(
-    "--psp-url", default="http://127.0.0.1:8003", show_default=True, help="Address of the sandbox payment provider."
-)
+@click.option("--users-url", default=USERS_URL, show_default=True)
+@click.option("--orders-url", default=ORDERS_URL, show_default=True)
+@click.option("--psp-url", default=SANDBOX_URL, show_default=True, help="Address of the sandbox payment provider.")
 @click.option("--data-dir", default="data", show_default=True, help="The --data-dir of `kvstore dev`.")
 @click.option(
     "--redis", default="", metavar="HOST:PORT", help="The address of `kvstore redis`, to be printed at the end."
@@ -198,9 +197,9 @@ def demo(
 @main.command()
 @endpoints_option("users", Service.USERS)
 @users_endpoints_option("users")
-@click.option("--users-url", "users_urls", multiple=True, default=["http://127.0.0.1:8001"], show_default=True)
+@click.option("--users-url", "users_urls", multiple=True, default=[USERS_URL], show_default=True)
 @click.option(
-    "--orders-url", "orders_urls", multiple=True, default=["http://127.0.0.1:8002"], show_default=True,
+    "--orders-url", "orders_urls", multiple=True, default=[ORDERS_URL], show_default=True,
     help="May be repeated, if there are several processes: each request goes to a random one.",
 )  # fmt: skip
 @click.option(

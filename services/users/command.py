@@ -21,34 +21,37 @@ from services.shared.command_line import (
     serving_options,
     webhook_network_option,
 )
+from services.shared.local_shop import ORDERS_URL, USERS_PORT
 from services.shared.options import print_done
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
+from services.users.mailers import MAIL_DIRECTORY, FileMailer, load_mailer
+from services.users.retention import Retention
 
 
 @click.group(cls=Commands, invoke_without_command=True)
 @endpoints_option("users", Service.USERS)
-@serving_options(8001)
+@serving_options(USERS_PORT)
 @allowance_option(512)
 @webhook_network_option
 @click.option(
     "--mailer", help="module:function that returns your mailer. Default: write mails to files, for development."
 )
-@click.option("--mail-directory", default="data/mail", show_default=True, help="Directory for mails that are files.")
+@click.option("--mail-directory", default=MAIL_DIRECTORY, show_default=True, help="Directory for mails that are files.")
 @click.option(
-    "--history-hours", type=click.IntRange(0, 100_000), default=1, show_default=True,
+    "--history-hours", type=click.IntRange(0, 100_000), default=Retention().history_s // 3600, show_default=True,
     help="How long the nodes keep history: their --history-age.",
 )  # fmt: skip
 @click.option(
-    "--log-hours", type=click.IntRange(0, 100_000), default=24, show_default=True,
+    "--log-hours", type=click.IntRange(0, 100_000), default=Retention().log_s // 3600, show_default=True,
     help="How old an entry in a node's log can get.",
 )  # fmt: skip
 @click.option(
-    "--backup-days", type=click.IntRange(0, 10_000), default=30, show_default=True,
+    "--backup-days", type=click.IntRange(0, 10_000), default=Retention().backups_s // 86_400, show_default=True,
     help="How long you keep backups of the store.",
 )  # fmt: skip
 @click.option(
-    "--order-days", type=click.IntRange(0, 10_000), default=90, show_default=True,
+    "--order-days", type=click.IntRange(0, 10_000), default=Retention().orders_s // 86_400, show_default=True,
     help="How long an unfinished order may keep its delivery address after the customer's account was erased.",
 )  # fmt: skip
 @click.option(
@@ -56,7 +59,7 @@ from services.shared.store.owners import Service
     help="File with the ids of erased accounts. After a restore, the service erases them again.",
 )  # fmt: skip
 @click.option(
-    "--orders-url", envvar="ORDERS_URL", default="http://127.0.0.1:8002", show_default=True,
+    "--orders-url", envvar="ORDERS_URL", default=ORDERS_URL, show_default=True,
     help="Address of the order service, which is told of ended sessions and erased accounts.",
 )  # fmt: skip
 @click.option(
@@ -94,8 +97,6 @@ def main(
     """
     from services.shared.events.signatures import users_secrets
     from services.users.app import create_app
-    from services.users.erasure import Retention
-    from services.users.mailers import FileMailer, load_mailer
     from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
 

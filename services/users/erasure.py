@@ -69,6 +69,7 @@ from services.users.records import (
     sessions_of,
     user_key,
 )
+from services.users.retention import Retention
 from services.users.sessions import Sessions
 from services.users.throttle import Count, counts_of
 
@@ -77,24 +78,6 @@ FORGET_KIND: Final = "users.forget-activity"
 # An export has only the newest entries, so that it stays below a few megabytes. /v1/users/me/activity has all.
 ACTIVITY_MAX: Final = 5000
 _BATCH: Final = 100
-# Records that a lease deletes: counters of attempts live for four hours, answers to idempotent requests for 26 hours.
-_TRANSIENT_S: Final = 26 * 3600
-
-
-class Retention(Struct, frozen=True, kw_only=True):
-    """How long a deployment keeps deleted data. `history_s` is the nodes' `--history-age`. `log_s` is the age of the
-    oldest entry in their logs. `backups_s` is how long a backup is kept. `orders_s` is how long an
-    unfinished order may keep its delivery address, from the time when the account's last access token has expired."""
-
-    history_s: int = 3600
-    log_s: int = 24 * 3600
-    backups_s: int = 30 * 24 * 3600
-    orders_s: int = 90 * 24 * 3600
-
-    def free_by_ms(self, erased_ms: int) -> int:
-        """Return the time by which all copies are gone. These times run in parallel, because later backups no longer
-        contain the account."""
-        return erased_ms + 1000 * max(self.history_s, self.log_s, self.backups_s, _TRANSIENT_S)
 
 
 class MailedExport(Struct, frozen=True):

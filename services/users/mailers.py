@@ -24,6 +24,8 @@ from msgspec import Struct
 from services.shared.private_files import make_private_directory, new_file
 from services.shared.web.serve import CannotServe, load_function
 
+MAIL_DIRECTORY: Final = "data/mail"
+
 _SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
 
 

@@ -28,19 +28,19 @@ from services.users.administration import Administration
 from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import Credentials
 from services.users.email_index import find_account
-from services.users.erasure import FORGET_KIND, Erasure, Retention
+from services.users.erasure import FORGET_KIND, Erasure
 from services.users.mail_jobs import KIND, Mailing
-from services.users.mailers import FileMailer, Mailer
+from services.users.mailers import MAIL_DIRECTORY, FileMailer, Mailer
 from services.users.orders_service import OrdersService
 from services.users.passwords import Passwords
 from services.users.records import EVENTS, NOBODY, User
 from services.users.recovery import Recovery
+from services.users.retention import Retention
 from services.users.second_factor import SecondFactors
 from services.users.sessions import Sessions
 from services.users.signing_keys import SigningKeys, rotate
 from services.users.throttle import Throttle
 
-MAIL_DIRECTORY = "data/mail"
 _JOBS_AT_ONCE = 32  # of each kind. A mail server accepts only some dozen connections from one sender
 
 

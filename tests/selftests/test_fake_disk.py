@@ -1,4 +1,6 @@
-"""Tests `FaultyFiles`: syncs in threads, bit rot, slow disks. The other tests are in unit/test_wal_files.py."""
+"""Tests `FaultyFiles`: syncs in threads, bit rot, slow disks.
+
+The other tests are in tests/kvstore/raft/log/test_wal_files.py."""
 
 from __future__ import annotations
 

@@ -11,19 +11,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import aiohttp
 
 from services.orders.payments.provider import Provider
 from services.orders.payments.sandbox import SandboxProvider
 from services.shared.events.signatures import configured_secrets
+from services.shared.local_shop import SANDBOX_URL
 from services.shared.private_files import renewed_secret
 from services.shared.web.serve import load_function
 
 OpenProvider = Callable[[aiohttp.ClientSession], Provider]
-
-SANDBOX_URL: Final = "http://127.0.0.1:8003"
 
 
 class SandboxSecrets(NamedTuple):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -45,7 +46,8 @@ class Limit:
         self._window_s = window_s
         self._each_s = window_s / quota
         self._clock_s = clock_s
-        self._spread_until: dict[object, float] = {}
+        # A plain dict finds its first key only by a scan over those that were deleted before it.
+        self._spread_until: OrderedDict[object, float] = OrderedDict()
         self.policy = f'"{name}";q={quota};w={window_s:g}'
 
     def take(self, client: object) -> Standing:
@@ -68,7 +70,7 @@ class Limit:
 
     def _keep(self, client: object, until: float) -> None:
         if len(self._spread_until) >= _CLIENTS_MAX:
-            del self._spread_until[next(iter(self._spread_until))]
+            self._spread_until.popitem(last=False)
         self._spread_until[client] = until  # moves the client to the end: the dict is in the order of last use
 
     def headers(self, standing: Standing) -> dict[str, str]:

@@ -13,6 +13,7 @@ import uvloop
 
 import kvstore
 from services.shared.command_line import Command, endpoints_option, users_endpoints_option
+from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.shared.store.owners import Service
 from services.shared.web.serve import follow_parent, stopped_by_signal
 
@@ -22,8 +23,8 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 @click.command("flash-sale", cls=Command)
 @endpoints_option("users", Service.USERS)
 @users_endpoints_option("users")
-@click.option("--users-url", default="http://127.0.0.1:8001", show_default=True)
-@click.option("--orders-url", default="http://127.0.0.1:8002", show_default=True)
+@click.option("--users-url", default=USERS_URL, show_default=True)
+@click.option("--orders-url", default=ORDERS_URL, show_default=True)
 @click.option("--pieces", type=click.IntRange(1, 10_000), default=500, show_default=True)
 @click.option(
     "--seconds", type=click.FloatRange(0, 300), default=12.0, show_default=True,

@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
+from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.tools.seed.load import can_sign_in, load_pictures, load_products, load_users
 from services.tools.seed.people import user
 
@@ -70,8 +71,8 @@ def _tell(summary: Summary, users: int) -> None:
     if summary.email is not None:
         console.print("  All these users have the same password, so use them for tests only. To sign in:")
         body = msgspec.json.encode({"email": summary.email, "password": summary.password}).decode()
-        command = f"curl -s http://127.0.0.1:8001/v1/sessions -H 'Content-Type: application/json' -d '{body}'"
+        command = f"curl -s {USERS_URL}/v1/sessions -H 'Content-Type: application/json' -d '{body}'"
         console.print(f"    {command}", markup=False)
     elif users:
         console.print("  Accounts that existed keep their own password, and not the one that you gave now.")
-    console.print("  To find products: curl -s 'http://127.0.0.1:8002/v1/products?q=tea&in_stock=true'", markup=False)
+    console.print(f"  To find products: curl -s '{ORDERS_URL}/v1/products?q=tea&in_stock=true'", markup=False)

@@ -38,8 +38,8 @@ async def quick(endpoints: str, *, silence_s: float = 0.1, timeout_s: float = 5.
 
 async def never_gives_up(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> Client:
     """Return a client that notices silence soon, but never closes a connection because of it."""
-    monkeypatch.setattr(protocol, "SILENT_LOOKS_MAX", 1_000_000)
-    return await quick(endpoints, silence_s=0.2 * protocol.SILENT_LOOKS_MAX)
+    monkeypatch.setattr(protocol, "SILENT_POLLS_MAX", 1_000_000)
+    return await quick(endpoints, silence_s=0.2 * protocol.SILENT_POLLS_MAX)
 
 
 async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from typing import Any
 
-from kvstore.client.protocol import SILENT_LOOKS_MAX, ClientProtocol
+from kvstore.client.protocol import SILENT_POLLS_MAX, ClientProtocol
 from kvstore.protocol.codec import StatusRequest
 from tests.fakes.network import VirtualTime
 from tests.simulation.cluster.loop import VirtualLoop
@@ -83,9 +83,9 @@ def test_neither_new_requests_nor_its_own_probe_keep_a_dead_stream_alive() -> No
     for room_bytes in (0, 1 << 20):
         asker = Asker(Wire(room_bytes))
         asker.wire.waiting_bytes = 10_000 if not room_bytes else 0
-        for number in range(2 * SILENT_LOOKS_MAX):
+        for number in range(2 * SILENT_POLLS_MAX):
             asker.ask(1000 + number)
-            asker.time.advance(SILENCE_S / SILENT_LOOKS_MAX)
+            asker.time.advance(SILENCE_S / SILENT_POLLS_MAX)
         assert asker.wire.is_aborted
 
 
@@ -93,7 +93,7 @@ def test_data_that_leaves_slowly_is_a_sign_of_life() -> None:
     asker = Asker(Wire(0))
     asker.wire.waiting_bytes = 100_000
     asker.ask()
-    for _ in range(4 * SILENT_LOOKS_MAX):
+    for _ in range(4 * SILENT_POLLS_MAX):
         asker.wire.waiting_bytes -= 1_000
-        asker.time.advance(SILENCE_S / SILENT_LOOKS_MAX)
+        asker.time.advance(SILENCE_S / SILENT_POLLS_MAX)
     assert not asker.wire.is_aborted

@@ -141,7 +141,7 @@ async def test_health_and_metrics_come_by_https_and_on_loopback_also_by_http(pki
 async def test_a_renewed_certificate_is_shown_without_a_restart(
     pki: Pki, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(certificates, "LOOK_S", 0.0)
+    monkeypatch.setattr(certificates, "POLL_S", 0.0)
     own = tmp_path / "own"
     own.mkdir()
     shutil.copy2(pki.path / "ca.pem", own / "ca.pem")

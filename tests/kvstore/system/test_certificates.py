@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.system.certificates import LOOK_S, CertificateFiles, Kept, client_context, node_contexts
+from kvstore.system.certificates import POLL_S, CertificateFiles, Kept, client_context, node_contexts
 from tests.fakes.pki import Pki
 
 
@@ -111,7 +111,7 @@ class Keeper:
         self.errors.append(error.code)
 
     def later(self) -> object:
-        self.now_s += LOOK_S
+        self.now_s += POLL_S
         return self.kept.get()
 
 
@@ -139,7 +139,7 @@ def test_a_file_is_read_again_if_it_keeps_its_size_and_its_time(tmp_path: Path) 
     while path.stat().st_ctime_ns == changed_ns:  # the clock of a file system has steps
         path.write_text("new")
         os.utime(path, (0, 0))
-    now_s += LOOK_S
+    now_s += POLL_S
     assert kept.get() == "new"
 
 

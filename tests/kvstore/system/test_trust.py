@@ -40,7 +40,7 @@ DAY_S = 86400
 def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
     """Certificates that a test may change. Changes are noticed soon."""
     for module in (certificates, trust):
-        monkeypatch.setattr(module, "LOOK_S", 0.02)
+        monkeypatch.setattr(module, "POLL_S", 0.02)
     (tmp_path / "certs").mkdir()
     return Pki(tmp_path / "certs")
 

@@ -16,7 +16,6 @@ from services.shared.store.sealing import sealed_part
 from services.shared.web.audit_api import AuditPages, AuditQuery
 from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
-from services.users.erasure import Retention
 from services.users.records import (
     addresses_of,
     decode_erased,
@@ -27,6 +26,7 @@ from services.users.records import (
     sessions_of,
     user_key,
 )
+from services.users.retention import Retention
 from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 from tests.services.users.test_recovery import no_jobs

@@ -80,7 +80,7 @@ def own_probe_is_a_sign_of_life(patches: Patches) -> None:
     """A client takes its own unsent data as a sign that a silent node is alive."""
     patches.rewrite(
         ClientProtocol,
-        "_look",
+        "_poll",
         ("(waited_bytes and unsent_bytes < waited_bytes + written_bytes)", "unsent_bytes != waited_bytes"),
     )
 
