@@ -26,6 +26,7 @@ from services.orders.payments.loading import load_provider
 from services.orders.payments.provider import Provider
 from services.shared.web.app import operators_app
 from services.shared.web.tokens import Role
+from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.mailers import Mail, load_mailer, send
 from services.users.service import create_staff
@@ -160,7 +161,10 @@ def _reason_codes() -> Iterator[str]:
     yield from (
         job_handlers.VOID_REFUSED,
         job_handlers.PROVIDER_REFUSED,
-        job_handlers.UNREADABLE,
+        Worker.INTERNAL,
+        Worker.STORE_REFUSED,
+        Worker.UNKNOWN_KIND,
+        Worker.UNREADABLE,
         *reconciliation_rules.BLOCKS_SHIPPING,
     )
 
