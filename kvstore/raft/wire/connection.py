@@ -41,7 +41,7 @@ MAGIC = b"kvpeer"
 # The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/birth.py`).
 UNBORN = "unborn-"
 
-# The leader's largest append is 4 MiB, or one entry of about 1.6 MiB. No correct frame is twice as large.
+# An append has 2 MiB (4 MiB from earlier versions), and one more entry of up to 1.6 MiB. This is well above that.
 FRAME_BYTES_MAX = 8 * 1024 * 1024
 # For names, ids and addresses, and for a chain of admissions.
 HANDSHAKE_BYTES_MAX = 4 * 1024

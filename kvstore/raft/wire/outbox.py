@@ -18,8 +18,8 @@ from msgspec import Struct
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, Message
 
-# Two full appends. This keeps a connection busy for a turn, and is little enough to hold for each peer.
-PEER_TURN_BYTES_MAX = 8 * 1024 * 1024
+# One full append. To encode and send it takes some milliseconds, and all requests wait while a peer catches up.
+PEER_TURN_BYTES_MAX = 2 * 1024 * 1024
 
 
 class _Waiting(Struct, eq=False):

@@ -127,7 +127,7 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (sessions, "TTL_MS", ttl_ms),
         (state_machine, "TTL_MS", ttl_ms),
         # Larger than any entry of the workloads, because the engine would split larger ones.
-        (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 4096]) * 1024),
+        (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 2048]) * 1024),
         (raft_node, "Wal", SmallWal),
         (identity, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
