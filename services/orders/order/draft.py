@@ -139,22 +139,30 @@ def full_order(
     )
 
 
+class _Copy(Struct, frozen=True, array_like=True):
+    """An order with its only part, in the job of that payment."""
+
+    order: Order
+    payment: Payment
+    has_address: bool
+
+
 def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | None:
     """Return the order as the transaction of `revision` wrote it, from the arguments of the payment's job that the same
     transaction wrote. Return None if the job has no copy that this version can read."""
     if _COPY not in arguments:
         return None
     try:
-        order, payment, has_address = convert(arguments[_COPY], tuple[Order, Payment, bool])
+        copy = convert(arguments[_COPY], _Copy)
     except ValidationError:
         return None
-    return FullOrder(order, revision, {payment.attempt: payment}, {}, {}, {}, has_address)
+    return FullOrder(copy.order, revision, {copy.payment.attempt: copy.payment}, {}, {}, {}, copy.has_address)
 
 
 def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_address: bool) -> kvstore.Put:
     """Return the job of an order's first payment. `size_bytes` is the size of the order's record. The copy has no
     personal data: the address is a record of its own."""
-    copy: dict[str, Any] = {_COPY: (order, payment, has_address)} if size_bytes <= _COPY_BYTES_MAX else {}
+    copy: dict[str, Any] = {_COPY: _Copy(order, payment, has_address)} if size_bytes <= _COPY_BYTES_MAX else {}
     return jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
 

@@ -21,7 +21,9 @@ from services.shared.store.records import revision_of
 from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE
 
-WAIT_MAX_S: Final = 15  # longer than a call to a provider may take, and shorter than the patience of clients and proxies
+WAIT_MAX_S: Final = (
+    15  # longer than a call to a provider may take, and shorter than the patience of clients and proxies
+)
 WAITING_MAX: Final = 4_000  # per process; each needs a connection and some 20 KB
 WAITING_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
 # A result may pass in the watch before the request that wrote its payment has got the store's answer. So the newest

@@ -57,6 +57,7 @@ class PaidShop:
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
         self._store_of_users = store_of_users
         self._psp_settings = failures.Settings(**psp_settings)
+        self._lease_s = 2.0
         self._stack = AsyncExitStack()
         self._working: list[asyncio.Task[None]] = []
 
@@ -111,11 +112,17 @@ class PaidShop:
             store,
             queue_of(Service.ORDERS),
             work.handlers,
-            lease_s=2.0,
+            lease_s=self._lease_s,
             chance=random.Random(seed),
             also_parked=work.also_parked,
         )
         return asyncio.create_task(self.worker.run())
+
+    def start_patient_worker(self) -> None:
+        """Start a worker that makes no second attempt on a busy machine: it waits for the provider, and keeps its
+        lease."""
+        self.provider, self._lease_s = self.books, PATIENCE_S
+        self.start_workers(1)
 
     def start_workers(self, count: int) -> None:
         self._working += [self.start_worker(number) for number in range(count)]

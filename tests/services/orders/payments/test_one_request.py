@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import msgspec
 
+import kvstore
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments import api, results
@@ -38,8 +39,7 @@ async def is_clean(paid: PaidShop) -> None:
 
 async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_answer(paid: PaidShop) -> None:
     await paid.stop_workers()
-    paid.provider = paid.books  # it waits long enough on a busy machine
-    paid.start_workers(1)
+    paid.start_patient_worker()
     once = paid.buyer.once()
     with (
         patch.object(OrderStore, "read", side_effect=AssertionError("the job has the order")),
@@ -58,6 +58,21 @@ async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_answer(paid: Pa
     assert [one.type for one in log.events if one.subject.startswith("orders/")] == ["order.placed", *history[1:]]
     assert await paid.stock_of("cup") == (8, 0, 2)
     await is_clean(paid)
+
+
+async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
+    """docs/performance.md has these figures."""
+    await paid.stop_workers()
+    paid.start_patient_worker()
+    path = f"/v1/orders?wait={results.WAIT_MAX_S}"
+    await paid.did(paid.buyer, path, sale())  # the first one also learns that the stock is ample
+    with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
+        order = await paid.did(paid.buyer, path, sale())
+    sent = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
+    sizes = [(len(compare), len(success), len(msgspec.msgpack.encode((compare, success)))) for compare, success in sent]
+    print(f"comparisons, operations and bytes of each transaction: {sizes}")
+    assert [size[:2] for size in sizes] == [(4, 10), (3, 11)]
+    assert sum(size[2] for size in sizes) < 5000
 
 
 async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:
