@@ -38,6 +38,7 @@ _LINES_EACH: Final = 50
 _CART_STARTS: Final = range(0, LINES_MAX, _LINES_EACH)
 _CART_LINE: Final = re.compile(rf"({ONE_SKU}):([1-9][0-9]{{0,6}})")
 HEADER_BYTES_MAX: Final = 4096 * (1 + len(_CART_STARTS))  # a browser sends all cookies in one header
+_OURS: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
 
 
 class SignedIn(Struct, frozen=True):
@@ -83,13 +84,14 @@ class Cookies:
     def read(self, request: web.Request, *, is_https: bool) -> Memory | None:
         """Return the content of the request's cookies. Returns None if the main one is missing, expired, or not
         ours."""
-        sealed = request.cookies.get(_name(is_https), "").encode(errors="replace")
+        sent = sent_cookies(request)
+        sealed = sent.get(_name(is_https), "").encode(errors="replace")
         try:
             memory = msgspec.msgpack.decode(_fernet(newest(self._secret)).decrypt(sealed, KEPT_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
         for start in _CART_STARTS:
-            text = request.cookies.get(_cart_name(start, is_https), "")
+            text = sent.get(_cart_name(start, is_https), "")
             for line in filter(None, map(_CART_LINE.fullmatch, text.split("|", _LINES_EACH)[:_LINES_EACH])):
                 memory.guest_cart[line[1]] = min(int(line[2]), QUANTITY_MAX)
         return memory
@@ -105,6 +107,12 @@ class Cookies:
             name, text = _cart_name(start, is_https), "|".join(lines[start : start + _LINES_EACH])
             if text or name in sent:
                 put(name, text, max_age=KEPT_S if text else 0)
+
+
+def sent_cookies(request: web.Request) -> dict[str, str]:
+    """Return the values of our cookies in a request, by name. `request.cookies` makes an object for each cookie. So a
+    stranger's header with thousands of them would stop the process for almost 100 ms."""
+    return dict(_OURS.findall(request.headers.get("Cookie", "")))
 
 
 @lru_cache(maxsize=1)

@@ -28,7 +28,8 @@ _SCRIPT: Final = (_STATIC / "live.js").read_text(encoding="utf-8")
 STYLE_PATH: Final = f"/style-{hashlib.sha256(_STYLE).hexdigest()[:12]}.css"
 _SCRIPT_HASH: Final = base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
 # Only a larger page is compressed, such as an order of 250 lines. The size of a compressed page can betray its secrets
-# to somebody who listens to the network and can put text into the page (BREACH).
+# to somebody who listens to the network and can put text into the page (BREACH). A page repeats the parameters of
+# its address, and a stranger's link can choose them. So a page with parameters is never compressed.
 _PLAIN_BYTES_MAX: Final = 64_000
 _HEADERS: Final = {
     "Content-Security-Policy": (
@@ -58,7 +59,7 @@ class View:
     def response(self, visit: Visit, status: int = 200) -> web.Response:
         body = self.html(visit)
         response = web.Response(body=body, status=status, content_type="text/html", charset="utf-8", headers=_HEADERS)
-        if len(body) > _PLAIN_BYTES_MAX:
+        if len(body) > _PLAIN_BYTES_MAX and not visit.request.query_string:
             response.enable_compression()
         return response
 

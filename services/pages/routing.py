@@ -33,7 +33,7 @@ from msgspec import Struct
 from services.contracts.catalogue import PICTURE_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.backend import Refusal
-from services.pages.cookie import Cookies, Memory
+from services.pages.cookie import Cookies, Memory, sent_cookies
 from services.pages.live import Streams
 from services.pages.reader import LANGUAGES
 from services.pages.rendering import View, read_style
@@ -112,7 +112,7 @@ class Router:
             # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
             may_write = not page.is_file and (memory is not None or request.method != "POST")
             if may_write and msgspec.msgpack.encode(visit.memory) != before:
-                self._cookies.write(response, visit.memory, is_https=is_https, sent=request.cookies)
+                self._cookies.write(response, visit.memory, is_https=is_https, sent=sent_cookies(request))
 
         response: web.StreamResponse
         try:

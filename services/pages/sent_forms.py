@@ -45,9 +45,10 @@ class SentForms:
         if earlier is not None and (done := await asyncio.shield(earlier)) is not None:
             visit.memory = done.memory
             return web.Response(status=303, headers={"Location": done.location})
-        if name in self._forms or self._places >= _FORMS_MAX:
-            return await answer()
         places = 1 + len(visit.memory.guest_cart) // _LINES_AS_A_FORM
+        # Large carts get only half of the places. Otherwise a few forms of one stranger would take all.
+        if name in self._forms or self._places >= (_FORMS_MAX if places == 1 else _FORMS_MAX // 2):
+            return await answer()
         self._places += places
         outcome = self._forms[name] = loop.create_future()
         done = None

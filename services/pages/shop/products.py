@@ -22,6 +22,7 @@ SKU: Final = "{sku:[A-Za-z0-9][A-Za-z0-9._-]*}"
 PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns
 _CATEGORIES_SHOWN: Final = 100  # the most that one request gives. Products of further categories are found by search
 _WORDS_CHARS_MAX: Final = 100  # the order service takes no more
+_ETAGS_CHARS_MAX: Final = 1000  # a cache sends one or two. The pages take larger headers than the order service does
 
 
 class Stock(Struct, frozen=True):
@@ -90,7 +91,7 @@ async def read_picture(visit: Visit) -> web.Response:
         "GET",
         f"/v1/products/{visit.part('sku')}/picture/{visit.part('size')}",
         parameters={"v": visit.parameter("v")},
-        headers={"If-None-Match": known} if known and known.isascii() else None,
+        headers={"If-None-Match": known} if 0 < len(known) <= _ETAGS_CHARS_MAX and known.isascii() else None,
     )
     headers = {name: reply.headers[name] for name in ("Cache-Control", "ETag") if name in reply.headers}
     # Never pass on the type. Somebody who has taken over the order service could send a page with a script.

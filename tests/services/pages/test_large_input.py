@@ -1,0 +1,50 @@
+"""The pages allow large cookies, headers and pages for the largest cart. A stranger gains nothing by them."""
+
+from __future__ import annotations
+
+import pytest
+from aiohttp import web
+from yarl import URL
+
+from services.pages import sent_forms
+from tests.services.helpers.many_products import SKUS
+from tests.services.pages.conftest import Pages
+
+
+async def test_a_link_of_a_stranger_cannot_have_a_page_compressed(pages: Pages) -> None:
+    """A page repeats its address. If it were compressed, its size would tell whether the address has a secret of it."""
+    customer = await pages.customer()
+    await customer.request("GET", URL(f"{customer.url.origin()}/?q={chr(39) * 8000}", encoded=True))
+    assert len(customer.html) > 64_000
+    assert "Content-Encoding" not in (customer.headers or {})
+
+
+async def test_large_headers_of_a_stranger_cost_little(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    guest = await (await pages.guest()).put_into_cart("cup", 3)
+    ours = "; ".join(f"{cookie.key}={cookie.value}" for cookie in guest.session.cookie_jar)
+    other = await pages.guest()
+    await other.open("/pictures/cup/small", **{"If-None-Match": "x" * 20_000})
+    assert other.status == 404  # the order service takes no such header, and would seem to be away
+
+    monkeypatch.delattr(web.BaseRequest, "cookies")  # it would need almost 100 ms for the next header
+    await other.request("GET", guest.url, headers={"Cookie": "a;" * 10_000 + f"not-shop=1; {ours}; shop-cart=2"})
+    assert (other.status, other.text(".count")) == (200, "3")
+
+
+async def test_full_carts_leave_room_for_the_double_clicks_of_others(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sent_forms, "_FORMS_MAX", 12)
+    monkeypatch.setattr(sent_forms, "_KEPT_S", 600)
+    stranger = await (await pages.guest()).put_into_cart("cup")
+    fields = stranger.fields("update")
+    cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in SKUS[:50])}
+    stranger.session.cookie_jar.update_cookies(cookies, stranger.url.origin())
+    for number in range(3):
+        await stranger.request("POST", stranger.url, data={**fields, "other": number}, allow_redirects=False)
+
+    guest = await (await pages.guest()).open("/products/cup")
+    address, fields = guest.url, guest.fields("add", {"quantity": 1})
+    for _ in range(2):
+        await guest.request("POST", address, data=fields)
+    assert guest.text(".count") == "1"
