@@ -295,8 +295,10 @@ class OrderEndpoints:
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:
         """List the events of an order, the newest first"""
         order, _ = await self._order(call, id)
-        first = [kvstore.Record(event_key(id, one.seq), encode(one), 0, 0, 0) for one in first_events(order)]
-        page = await page_of(self._store, events_of(id), query, reverse=True, lowest=first)
+        page = await self._page_of_events(order, query)
+        # A stored event means that the order has changed since it was read. Then it may tell more events itself.
+        if order.is_first_paying and any(record.mod_revision for record in page.data):
+            page = await self._page_of_events((await self._order(call, id))[0], query)
         events = [event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data]
         return json_response(encode(page.showing(events)))
 
@@ -317,6 +319,10 @@ class OrderEndpoints:
         """
         order, _ = await self._order(call, id)
         return await self._feed.stream(call.request, call.caller, order)
+
+    async def _page_of_events(self, order: Order, query: PageQuery) -> Page[kvstore.Record]:
+        first = [kvstore.Record(event_key(order.id, one.seq), encode(one), 0, 0, 0) for one in first_events(order)]
+        return await page_of(self._store, events_of(order.id), query, reverse=True, lowest=first)
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
         record = await self._store.get(order_key(order_id))

@@ -22,7 +22,16 @@ from aiohttp import web
 
 import kvstore
 from services.orders.order.bodies import event_of
-from services.orders.order.records import EventRecord, Order, decode_event, event_key, events_of, first_events
+from services.orders.order.records import (
+    EventRecord,
+    Order,
+    decode_event,
+    decode_order,
+    event_key,
+    events_of,
+    first_events,
+    order_key,
+)
 from services.shared.problems import Problem
 from services.shared.store.records import encode
 from services.shared.web.streams import Frames, Streams, event_frame
@@ -50,6 +59,9 @@ class EventFeed:
     async def _frames(self, order: Order, after: int) -> Frames:
         if after > order.events:
             raise Problem("malformed_request", f"The order has no event {after}, which Last-Event-ID names")
+        if order.is_first_paying:
+            yield b"".join(map(_frame, first_events(order)[after:]))
+            after, order = order.events, await self._after_first_paying(order.id)
         prefix = events_of(order.id)
         events = first_events(order)[after:]
         while True:
@@ -63,6 +75,16 @@ class EventFeed:
             async for change in changes:
                 assert change.record is not None  # deletes are not watched
                 yield _frame(decode_event(change.record.value))
+
+    async def _after_first_paying(self, order_id: int) -> Order:
+        """Return the order when something has happened to it. Its next events may have no records (`first_events`)."""
+        async with self._store.watch(order_key(order_id), deletes=False) as changes:
+            record = await self._store.get(order_key(order_id))
+            while True:
+                assert record is not None  # orders are never deleted
+                if not (order := decode_order(record.value)).is_first_paying:
+                    return order
+                record = (await anext(changes)).record
 
 
 def _frame(event: EventRecord) -> bytes:

@@ -12,7 +12,7 @@ Rules are pure functions: they use no store and no provider, and their only cloc
 Every draft does this:
 - It writes the order's record, even if only a part has changed. So changes of one order follow each other.
 - It changes stock by `Add`, so orders of the same product do not make each other fail. No stock falls below 0.
-- It writes an event for each new state into the order's history.
+- It writes an event for each new state into the order's history. (The usual sale needs no records: `first_events`.)
 - It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
@@ -60,6 +60,7 @@ from services.orders.order.records import (
     open_return_key,
     order_key,
     order_state_key,
+    paid_events,
     part_key,
     part_prefix,
     user_order_key,
@@ -263,10 +264,7 @@ class Draft:
         """Add an event, with the order's next number."""
         seq = self.order.events + 1
         self.set(events=seq)
-        key = event_key(self.order.id, seq)
-        event = EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor)
-        self._writes[key] = kvstore.Put(key, encode(event))
-        self._events.append(event)
+        self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
 
     def want_attention(self, code: str) -> None:
         """Ask staff to look at the order, for the reason `code`. Customers see the event without the code. If the code
@@ -374,6 +372,10 @@ class Draft:
             for key_of, delta in zip(_STOCK_KEYS, changes, strict=True)
             if delta
         ]
+        if before.is_first_paying and self._events == paid_events(order.id, self.now_ms):
+            order = replace(order, paid_ms=self.now_ms)
+        else:
+            writes += [kvstore.Put(event_key(order.id, event.seq), encode(event)) for event in self._events]
         stored = encode(order)
         writes.append(kvstore.Put(order_key(order.id), stored))
         if order.payments and not before.payments:

@@ -9,7 +9,7 @@
 | `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
 | `order-address/{order}` | `ShipTo` |
 | `order-note/{order}/{n}` | `Note` |
-| `order-event/{order}/{seq}` | `EventRecord`, without the events of the placement: see `first_events` |
+| `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
@@ -115,6 +115,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       longer under way, and at this moment at the latest (`erasure.py`).
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `with_payment`: the transaction that placed the order also stored its first payment.
+    - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
     """
 
     id: int
@@ -145,6 +146,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     forget_by_ms: int = 0
     trace: str = ""
     with_payment: bool = False
+    paid_ms: int = 0
 
     @property
     def is_first_paying(self) -> bool:
@@ -352,11 +354,22 @@ class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1)
     actor: int = 0
 
 
+def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
+    """Return the events with which the usual sale ends: the payment that came with the order has paid it."""
+    return [
+        EventRecord(order_id, 3, "payment.captured", at_ms, {"attempt": 1}),
+        EventRecord(order_id, 4, "order.confirmed", at_ms),
+    ]
+
+
 def first_events(order: Order) -> list[EventRecord]:
-    """Return the events of the order's placement. They have no records, because the order says the same."""
+    """Return the events of the order's placement, and of the end of the usual sale. They have no records, because the
+    order says the same."""
     events = [EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)]
     if order.with_payment:
         events.append(EventRecord(order.id, 2, "payment.authorising", order.created_ms, {"attempt": 1}, order.user_id))
+    if order.paid_ms:
+        events += paid_events(order.id, order.paid_ms)
     return events[: order.events]
 
 

@@ -71,7 +71,7 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     sent = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
     sizes = [(len(compare), len(success), len(msgspec.msgpack.encode((compare, success)))) for compare, success in sent]
     print(f"comparisons, operations and bytes of each transaction: {sizes}")
-    assert [size[:2] for size in sizes] == [(4, 10), (3, 11)]
+    assert [size[:2] for size in sizes] == [(4, 10), (3, 9)]
     assert sum(size[2] for size in sizes) < 5000
 
 
@@ -88,6 +88,23 @@ async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_do
     await paid.stop_workers()
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
     assert await is_shown(once, "tok_ok", "cancelling") == path
+
+
+async def test_a_stream_and_the_pages_of_a_list_have_the_events_without_records(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    path = f"/v1/orders/{order['id']}"
+    async with paid.shop.orders.get(f"{path}/events/stream", headers=paid.buyer.headers) as stream:
+        seen = await stream.content.readuntil(b"id: 2\n")
+        paid.start_patient_worker()
+        seen += await stream.content.readuntil(b"id: 4\n")
+        await paid.stop_workers()
+        await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+        seen += await stream.content.readuntil(b"id: 6\n")
+    assert [int(line[4:]) for line in seen.splitlines() if line.startswith(b"id: ")] == [1, 2, 3, 4, 5, 6]
+    first = await paid.get(f"{path}/events?limit=3")
+    rest = await paid.get(f"{path}/events?limit=3&starting_after={first['next_cursor']}")
+    assert ([one["seq"] for one in first["data"] + rest["data"]], rest["has_more"]) == ([6, 5, 4, 3, 2, 1], False)
 
 
 async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid: PaidShop) -> None:
