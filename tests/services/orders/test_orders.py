@@ -16,6 +16,7 @@ from yarl import URL
 
 import kvstore
 from services.orders.app import create_app
+from services.orders.checkout.placement import OrderInput
 from services.shared.store.ids import Ids, parse_order_number
 from tests.services.helpers.shop import Person, Shop, problem, signed
 
@@ -390,7 +391,7 @@ async def test_bad_orders(shop: Shop, body: dict[str, Any], pointer: str) -> Non
         (b"\x80\x04K\x01.", "application/json", 400, "malformed_json"),
         (b"lines=1", "application/x-www-form-urlencoded", 415, "unsupported_media_type"),
         (b"{}", "text/plain", 415, "unsupported_media_type"),
-        (b'{"lines":"' + b"x" * 70_000 + b'"}', "application/json", 413, "body_too_large"),
+        (b'{"lines":"' + b"x" * OrderInput.bytes_max + b'"}', "application/json", 413, "body_too_large"),
     ],
 )
 async def test_invalid_json_bodies(shop: Shop, raw: bytes, content_type: str, status: int, code: str) -> None:
