@@ -29,10 +29,10 @@ FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"
 # Each partition costs the store a watch. Only the jobs of orders are enough work for many processes.
 _QUEUES: Final = {
     Service.ORDERS: kvstore.Queue(Service.ORDERS.prefix, clock_ms=lambda: now_ms()),
-    Service.USERS: kvstore.Queue(Service.USERS.prefix, partitions=4),
+    Service.USERS: kvstore.Queue(Service.USERS.prefix, partitions=2),
 }
 _DELIVERIES: Final = {
-    service: kvstore.Queue(service.prefix + b"delivery/", partitions=4, parked=queue.parked_prefix)
+    service: kvstore.Queue(service.prefix + b"delivery/", partitions=2, parked=queue.parked_prefix)
     for service, queue in _QUEUES.items()
 }
 
