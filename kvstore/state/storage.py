@@ -118,14 +118,9 @@ _OPEN_FILES_MAX = 512
 # asks the filters of more files; a measurement showed no difference. Writes are slowed down from 20 files on.
 _FLUSHED_FILES_MERGED = 8
 # Flushes and merges write to the disk a little at a time, because the log is on the same disk and every answer waits
-# for it.
+# for it. Their rate has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
+# replicas waited for over a second at the same entry. So they did with RocksDB's limit that tunes itself.
 _BYTES_PER_SYNC = 1024 * 1024
-# They begin at a twentieth of this rate, so that they take only a part of the disk and of a core. While the limit holds
-# them back, RocksDB raises it by 5 % after every 100 periods: it doubles in three seconds. A fixed limit does not do.
-# With one of 128 MiB a second, and 40 MiB a second of large values, all replicas waited for over a second.
-_BACKGROUND_BYTES_PER_S_MAX, _BACKGROUND_PERIOD_US = 1024 * 1024 * 1024, 2000
-# RocksDB's default: a merge goes before a waiting flush in one period of ten.
-_BACKGROUND_FAIRNESS = 10
 # The manifest grows with each flush. To open a checkpoint reads all of it, and holds the interpreter meanwhile.
 _MANIFEST_BYTES_MAX = 1024 * 1024
 # One step of a compaction needs this much free space at most, and other compactions wait for it.
@@ -186,7 +181,6 @@ def _options(open_files_max: int) -> Options:
     options.set_max_background_jobs(2)
     options.set_max_compaction_bytes(_COMPACTION_BYTES_MAX)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
-    options.set_auto_tuned_ratelimiter(_BACKGROUND_BYTES_PER_S_MAX, _BACKGROUND_PERIOD_US, _BACKGROUND_FAIRNESS)
     # Otherwise the last scan that has used old files and memtables removes them, on the loop.
     options.set_avoid_unnecessary_blocking_io(True)
     # Merging uses only idle processor time. Before, all nodes merged at the same log entry. With more nodes than cores,
