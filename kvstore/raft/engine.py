@@ -366,6 +366,9 @@ class Engine:
             next_indexes[node] = before
         if success and next_index > core._SyncObj__raftCommitIndex + 1:
             self._count_at = -math.inf
+        if success and node in core._SyncObj__connectedNodes and next_indexes[node] <= self.wal.last_index:
+            # The peer catches up, and gets a part in each turn. Otherwise the next part would wait for a heartbeat.
+            core._SyncObj__newAppendEntriesTime = -math.inf
 
     def adopt_term(self, term: int) -> None:
         """Step down and take over a higher term. The engine gets a vote request that cannot win: its log is empty."""

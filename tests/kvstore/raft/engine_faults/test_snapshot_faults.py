@@ -289,6 +289,24 @@ def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch:
     assert [message for turn in sent if len(turn) > 4 for message in turn] == []
 
 
+def test_a_lagging_peer_does_not_wait_for_a_heartbeat_after_each_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the majority needs this peer, nothing is committed meanwhile. So no new entry takes the next part along."""
+    monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
+    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_TURN_BYTES_MAX", 4096)
+    cluster = Cluster()
+    cluster.start("a", "b", "c")
+    leader = cluster.lead("a")
+    cluster.crash("c")
+    cluster.commit(*["x" * 2048] * 100)
+    held = leader.match_index("c")
+    cluster.start("c")
+    cluster.until(lambda: leader.match_index("c") > held)
+    cluster.crash("b")
+    write = cluster.propose(leader, "needs c")
+    cluster.until(lambda: leader.committed > held + 100, within_s=10 * leader.config.heartbeat_ms / 1000)
+    cluster.wait(write)
+
+
 def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
