@@ -119,7 +119,7 @@ _OPEN_FILES_MAX = 512
 _FLUSHED_FILES_MERGED = 8
 # Flushes and merges write to the disk a little at a time, because the log is on the same disk and every answer waits
 # for it. Their rate has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
-# replicas waited for over a second at the same entry. So they did with RocksDB's limit that tunes itself.
+# replicas waited for over a second at the same entry. RocksDB's limit that tunes itself also stops writes.
 _BYTES_PER_SYNC = 1024 * 1024
 # The manifest grows with each flush. To open a checkpoint reads all of it, and holds the interpreter meanwhile.
 _MANIFEST_BYTES_MAX = 1024 * 1024
