@@ -59,7 +59,8 @@ async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Li
     async with (
         connect_service(endpoints, Service.ORDERS) as store,
         clock_compared(store),
-        aiohttp.ClientSession(connector=outgoing(limit=0)) as session,  # the worker bounds its jobs
+        # The worker bounds its jobs, and so its connections.
+        aiohttp.ClientSession(connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
         AsyncExitStack() as stack,
     ):
         jobs = OrderJobs(store, open_provider(session))

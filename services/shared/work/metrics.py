@@ -6,6 +6,7 @@ its label is `(other)`.
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Iterable
 from typing import Final
@@ -25,14 +26,16 @@ class WorkMetrics:
 
     def __init__(self, registry: CollectorRegistry, kinds: Iterable[str], codes: Iterable[str] = ()) -> None:
         self._kinds, self._codes = frozenset(kinds), frozenset(codes)
-        self._taken = Counter("jobs_taken", "Attempts that began.", ("kind",), registry=registry)
-        self._ended = Counter(
+        taken = Counter("jobs_taken", "Attempts that began.", ("kind",), registry=registry)
+        ended = Counter(
             "jobs_ended",
             "Attempts by outcome: finished, retried (it is tried again later), parked (it needs a person), dropped "
             "(another job does the same work), interrupted (the store was away, or the job was lost).",
             ("kind", "outcome", "code"),
             registry=registry,
         )
+        # To look up the labels costs more than to count. They have a fixed set of values, so the caches are small.
+        self._taken, self._ended = functools.cache(taken.labels), functools.cache(ended.labels)
         self._running = Gauge("jobs_running", "Attempts under way.", registry=registry)
         self._lag = Gauge(
             "jobs_lag_seconds", "How late the oldest job that is due is; 0 if none is due.", registry=registry
@@ -44,25 +47,25 @@ class WorkMetrics:
         )
         # Begin with zeros: an alert looks for an increase, and would not see the change from no value to 1.
         for kind in sorted({*self._kinds, _OTHER}):
-            self._taken.labels(kind)
-            self._ended.labels(kind, Ending.FINISHED, "")
+            self._taken(kind)
+            self._ended(kind, Ending.FINISHED, "")
             for code in sorted({*self._codes, _OTHER}):
-                self._ended.labels(kind, Ending.PARKED, code)
+                self._ended(kind, Ending.PARKED, code)
 
     def began(self, kind: str) -> None:
         self._running.inc()
-        self._taken.labels(self._kind(kind)).inc()
+        self._taken(self._kind(kind)).inc()
 
     def ended(self, kind: str, ending: Ending, code: str) -> None:
         """Count the end of an attempt. `code` is the reason, or empty if the job is finished."""
         self._running.dec()
         known = code if not code or code in self._codes else _OTHER
-        self._ended.labels(self._kind(kind), ending, known).inc()
+        self._ended(self._kind(kind), ending, known).inc()
 
     def cut_off(self, kind: str) -> None:
         """Count an attempt whose outcome is not known, instead of calling `ended`."""
         self._running.dec()
-        self._ended.labels(self._kind(kind), _INTERRUPTED, "").inc()
+        self._ended(self._kind(kind), _INTERRUPTED, "").inc()
 
     def lease_lost(self) -> None:
         self._lost.inc()
