@@ -130,8 +130,8 @@ class PaymentState(StrEnum):
 
 
 class PaymentEvent(StrEnum):
-    CREATE = "be_created"
-    QUEUE = "wait_for_another"
+    CREATE = "begin"
+    QUEUE = "be_queued"
     SEND = "be_sent"
     GET_NO_ANSWER = "get_no_answer"
     REQUIRE_ACTION = "require_action"

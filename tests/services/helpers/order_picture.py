@@ -66,9 +66,9 @@ _BENDS: Final[dict[tuple[str, str, str], Bend]] = {
     ("order", "pending_payment", "cancelling"): ("r", 12, "l", 0, 0.6),
     ("order", "confirmed", "cancelling"): ("b", 0, "t", 0, 0.5),
     ("payment", "", "authorising"): ("t", 0, "t", 0, 0.5),
-    ("payment", "authorising", "captured"): ("r", -12, "t", 0, 0.7),
-    ("payment", "unknown", "captured"): ("r", -8, "b", -45, 0.3),
-    ("payment", "requires_action", "captured"): ("t", 50, "b", -20, 0.2),
+    ("payment", "authorising", "captured"): ("t", 50, "t", 0, 0.5),
+    ("payment", "unknown", "captured"): ("r", -8, "b", -45, 0.55),
+    ("payment", "requires_action", "captured"): ("t", 50, "b", -20, 0.85),
     ("payment", "created", "failed"): ("b", 0, "l", 0, 0.35),
     ("payment", "authorising", "unknown"): ("b", 40, "t", -20, 0.5),
     ("payment", "authorising", "requires_action"): ("b", 0, "l", 0, 0.45),
@@ -216,6 +216,8 @@ def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, fl
     (x1, y1), (dx1, dy1) = _side(here, out, out_by)
     (x2, y2), (dx2, dy2) = _side(there, into, into_by)
     pull = max(abs(x2 - x1), abs(y2 - y1)) * 0.45
+    if out == into:  # an arch must not reach the panel above it
+        pull = min(pull, 55)
     c1, c2 = (x1 + dx1 * pull, y1 + dy1 * pull), (x2 + dx2 * pull, y2 + dy2 * pull)
     points = ((x1, y1), c1, c2, (x2, y2))
     x, y = (_bezier([point[axis] for point in points], along) for axis in (0, 1))
