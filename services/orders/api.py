@@ -142,13 +142,13 @@ class OrderEndpoints:
         if not placed.total:
             return answer
         key = part_key("payment", placed.id, 1)
-        found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, is_new=not answer.is_repeated)
-        shown = paid_body(placed, found[0]) if found is not None and not answer.is_repeated else None
-        if shown is None:
-            try:
-                shown = order_body((await self._order(call, placed.id))[0])
-            except kvstore.Unavailable:  # an error would tell the client that nothing has changed
-                return answer
+        is_new = not answer.is_repeated
+        try:
+            found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, is_new=is_new)
+            shown = paid_body(placed, found[0]) if found is not None and is_new else None
+            shown = shown or order_body((await self._order(call, placed.id))[0])
+        except kvstore.KvError:  # an error would tell the client that nothing has changed, and it might pay again
+            return answer
         return replace(answer, body=shown)
 
     @get("/v1/orders", {200: Page[OrderBody]}, access=Access.SIGNED_IN, problems=("forbidden",))

@@ -199,7 +199,8 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
-    - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded.
+    - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
+      taken the money before the other card was sent, it pays the order.
     - `failure`, `detail`: why the payment failed.
     - `poll_ms`: when the provider is asked again whether the customer has confirmed the payment.
     - `given_twice`: money that went back to the customer twice. First it was refunded, and then the bank took it back,

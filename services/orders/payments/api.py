@@ -271,7 +271,8 @@ class WebhookEndpoints:
         return web.Response(status=204)
 
     async def _take(self, event: WebhookEvent) -> None:
-        """Have a worker ask the provider, unless the event has come before, or tells a result that is stored."""
+        """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
+        restore, the store may not know the event's request. Then the worker compares the charge with the payment."""
         order, attempt, operation = event.key.split(":")
         name, _, count = operation.partition("-")
         is_refund = name == Operation.REFUND
@@ -280,15 +281,16 @@ class WebhookEndpoints:
         mark, part = await read_keys(
             self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
         )
-        if mark is not None:
+        kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, int(attempt)), False
+        if part is not None and is_refund:
+            kind, subject = REFUND_JOB, payment_subject(order_id, number)
+            is_stored = decode_refund(part.value).state is not RefundState.PENDING
+        elif part is not None:
+            payment = decode_payment(part.value)
+            is_known = name == Operation.AUTHORISE or event.key == payment.request_key
+            is_stored = is_known and payment.state not in IN_FLIGHT
+        if mark is not None or (is_stored and event.news is not News.CHANGE):
             return
-        if part is not None and event.news is not News.CHANGE:
-            if is_refund and decode_refund(part.value).state is not RefundState.PENDING:
-                return
-            if not is_refund and decode_payment(part.value).state not in IN_FLIGHT:
-                return
-        job = jobs.put(
-            Service.ORDERS, REFUND_JOB if is_refund else PAYMENT_JOB, payment_subject(order_id, number), once=True
-        )
+        job = jobs.put(Service.ORDERS, kind, subject, once=True)
         received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
         await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])

@@ -13,7 +13,7 @@ import kvstore
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments import api, results
-from services.orders.payments.provider import Authorise
+from services.orders.payments.provider import Authorise, Capture, Refund
 from services.shared.events.signatures import sign
 from services.shared.store.ids import now_ms
 from services.shared.web.in_flight import STATE
@@ -157,6 +157,35 @@ async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: Pai
     assert await is_taken("a new result", unsent, "charge.captured")
     assert await is_taken("a change", done, "charge.charged_back")
     assert not await is_taken("a change", done, "charge.charged_back")
+
+
+async def test_a_late_webhook_tells_of_a_request_that_a_restored_store_does_not_know(paid: PaidShop) -> None:
+    async def send_late(key: str, kind: str) -> None:
+        event = {"id": key, "type": kind, "key": key, "charge": "ch", "in_answer": True}
+        body = msgspec.json.encode({**event, "created_ms": now_ms() - 60_000})
+        headers = sign([WEBHOOK_SECRET], "late", body, time.time())
+        assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
+
+    order = await paid.placed()
+    await paid.paid(order, "tok_webhook_lost", capture="manual")
+    await paid.becomes(order, payment_status="authorised")
+    money: dict[str, Any] = {"amount": 2500, "currency": "EUR", "charge": (await paid.charges())[0].id}
+    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", **money))
+    await send_late(f"{order['id']}:1:capture", "charge.captured")
+    await paid.becomes(order, captured=2500)
+    await paid.books.refund(Refund(key=f"{order['id']}:1:refund", **money))
+    await send_late(f"{order['id']}:1:refund", "refund.succeeded")
+    await paid.becomes(order, refunded=2500)
+
+
+async def test_a_placed_order_is_answered_also_if_the_store_fails_while_the_request_waits(paid: PaidShop) -> None:
+    """The 503 would say that nothing has changed. Then the customer would order and pay again."""
+    await paid.stop_workers()
+    once, refusal = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
+    with patch.object(results.PaymentResults, "wait", side_effect=refusal):
+        for _ in ("the request", "its copy"):
+            answer = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=once)
+            assert (answer.status, (await answer.json()).get("state")) == (201, "pending_payment")
 
 
 async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: PaidShop) -> None:
