@@ -15,6 +15,8 @@
   has lost its lease may even still be running. So calls to other systems must be safe to repeat.
 - Among workers that have their lease, jobs with the same kind and subject never run at the same time. No order of jobs
   is promised.
+- Give different work different subjects. A job replaces one with the same kind, subject and due time, also when it is
+  retried. Only one job with the same kind and subject stays parked, until another one finishes.
 
 | module | has |
 |---|---|

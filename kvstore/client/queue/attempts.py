@@ -6,12 +6,18 @@ that has lost its lease can change nothing.
 
 from __future__ import annotations
 
+import asyncio
+from collections import deque
 from collections.abc import Sequence
 from enum import StrEnum
+from typing import Final
 
 from kvstore.client.client import Client
 from kvstore.client.queue.jobs import Job, Queue
-from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, unchanged
+from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
+
+# Of the results that one worker has under way. The store applies them in about 0.2 s.
+_OPERATIONS_MAX: Final = 8192
 
 
 class Ending(StrEnum):
@@ -46,6 +52,43 @@ class JobLost(Exception):
     exception pass."""
 
 
+class Results:
+    """Sends the transactions that end attempts, in order. It limits the operations that are under way.
+
+    The store applies the writes of one access key in order. So a thousand large results would hold up the keep-alive
+    of the worker's lease until the lease has expired, and all other writes with this key as well.
+    """
+
+    def __init__(self, store: Client) -> None:
+        self._store = store
+        self._free = _OPERATIONS_MAX
+        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is room
+
+    async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
+        """Wait for room, and then call `Client.txn`."""
+        operations, turn = 1 + len(success), None
+        if self._free > 0:
+            self._free -= operations
+        else:
+            turn = asyncio.get_running_loop().create_future()
+            self._waiting.append((operations, turn))
+        try:
+            if turn is not None:
+                await turn
+            return await self._store.txn(compare, success)
+        finally:
+            if turn is None or not turn.cancelled():
+                self._release(operations)
+
+    def _release(self, operations: int) -> None:
+        self._free += operations
+        while self._waiting and self._free > 0:
+            wanted, turn = self._waiting.popleft()
+            if not turn.cancelled():
+                self._free -= wanted
+                turn.set_result(None)
+
+
 class JobRun:
     """One attempt at `job`. A worker makes it for the handler. `fence` holds while the worker owns the job's partition.
 
@@ -55,7 +98,7 @@ class JobRun:
 
     __slots__ = ("_fence", "_queue", "_store", "is_ended", "job", "key", "revision", "unread")
 
-    def __init__(self, store: Client, queue: Queue, record: Record, fence: Compare) -> None:
+    def __init__(self, store: Client | Results, queue: Queue, record: Record, fence: Compare) -> None:
         self._store = store
         self._queue = queue
         self.key = record.key

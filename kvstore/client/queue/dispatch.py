@@ -7,7 +7,8 @@ the cursor of its kind is running, or waits for a running job of the same name, 
 partition is read only when a cursor is due, and only from there. After a takeover, and after a gap in the watch, all
 cursors go back to the beginning.
 
-**Kinds.** Each kind has its own room and its own cursors. So a backlog of one kind does not delay the others.
+**Kinds.** Each kind has its own room and its own cursors. So a slow kind does not delay the others. But a read
+goes through the jobs of all kinds by their times. So a job that needs a read waits until the reads have reached it.
 
 **No job starts twice.** A read leaves out the records that the watch has still to bring, and those whose job has ended
 while the read was under way.
@@ -21,12 +22,15 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from kvstore.client.client import Client
-from kvstore.client.queue.attempts import JobRun
+from kvstore.client.queue.attempts import JobRun, Results
 from kvstore.client.queue.jobs import POSITION, Queue, position_after
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Compare, Record, key_after
+from kvstore.system.backoff import backoff_s
 
 PAUSE_S: Final = 1.0  # after an error of the store
+# The pause of a job doubles while the store cannot take its outcome, because each attempt may call another system.
+_PAUSE_MAX_S: Final = 60.0
 _PAGE_JOBS_MAX: Final = 256  # a node reads them in about a millisecond
 # A read also looks for the next job that is not due yet. It looks only this far, because cancelled jobs leave
 # tombstones in the future. If it finds a job, the next read looks less far: there may be very many.
@@ -83,6 +87,7 @@ class Dispatcher:
         warn: Callable[[str, str], None],
     ) -> None:
         self._store = store
+        self._results = Results(store)
         self._queue = queue
         self._group = group
         self._attempt = attempt
@@ -119,6 +124,11 @@ class Dispatcher:
                 task.cancel()
             await asyncio.wait(tasks)
         del self.partitions[number]
+
+    def stop(self) -> None:
+        """Start no more attempts. Call it before `group` cancels its tasks: a handler may swallow its cancellation."""
+        for partition in self.partitions.values():
+            partition.is_open = False
 
     # --- finding jobs -------------------------------------------------------------------------------------------------
 
@@ -211,7 +221,7 @@ class Dispatcher:
         if name is not None:
             name.waiting[record.key] = None
             return
-        name = partition.names[position[2]] = _Name(JobRun(self._store, self._queue, record, partition.fence))
+        name = partition.names[position[2]] = _Name(JobRun(self._results, self._queue, record, partition.fence))
         name.task = self._group.create_task(self._run(partition, kind, position[2], name))
 
     def _is_due(self, record: Record, in_ms: int) -> bool:
@@ -225,15 +235,19 @@ class Dispatcher:
 
     async def _run(self, partition: Partition, kind: bytes, named: bytes, name: _Name) -> None:
         """Do the jobs of one name, one after the other."""
+        interruptions = 0
         try:
             while True:
                 run = name.run
                 if await self._attempt(run):
                     if self._ended is not None:
                         self._ended.add((run.key, run.revision))
-                    record = None
+                    record, interruptions = None, 0
+                elif not partition.is_open:
+                    return
                 else:
-                    await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(backoff_s(interruptions, PAUSE_S, _PAUSE_MAX_S, 1.0))
+                    interruptions += 1
                     record = await self._current(partition, run.key)
                 while record is None and name.waiting:
                     key = next(iter(name.waiting))
@@ -242,7 +256,7 @@ class Dispatcher:
                     record = await self._current(partition, key)
                 if record is None:
                     return
-                name.run = JobRun(self._store, self._queue, record, partition.fence)
+                name.run = JobRun(self._results, self._queue, record, partition.fence)
         finally:
             del partition.names[named]
             self._release(kind, 1 + len(name.waiting))

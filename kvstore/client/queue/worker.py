@@ -66,7 +66,9 @@ class Worker:
         await kvstore.Worker(kv, mails, {"welcome": welcome}).run()
 
     - `handlers`: one for each kind of job in the queue. It calls `JobRun.finish`, or raises `Again` or `Park`.
-    - `at_once`: at most this many jobs of each kind run at the same time. No other jobs are kept in memory.
+      It needs a time limit of its own: a handler that hangs keeps its place as long as its worker has the partition.
+    - `at_once`: at most this many jobs of each kind run at the same time. No other jobs are kept in memory. A due
+      job that waits for another one with the same subject takes a place as well.
     - `lease_s`: if this worker dies, its share of the jobs waits this long.
     - `also_parked`: gets a job that is being parked, and the code. It returns comparisons and writes for the same
       transaction. If a comparison fails, it is called again.
@@ -154,6 +156,7 @@ class Worker:
                 try:
                     await lost.wait()
                 finally:
+                    dispatcher.stop()
                     self._left_due_ms, self._dispatcher = self.oldest_due_ms, None
                 raise _LeaseLost
 
@@ -262,7 +265,8 @@ class Worker:
         except (Exception, asyncio.CancelledError) as error:
             task = asyncio.current_task()
             # If nobody has cancelled this task, the handler has awaited something that was cancelled.
-            if task is not None and task.cancelling():
+            # `cancelling` alone proves nothing: a task group of the handler that has failed may leave it set.
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                 raise
             self._log_job(logging.ERROR, "job failed", job, error)
             return await self._again(run, self.INTERNAL), self.INTERNAL

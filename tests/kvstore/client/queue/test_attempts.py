@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 
 import pytest
@@ -249,3 +250,31 @@ async def test_an_effect_whose_condition_does_not_hold_leaves_the_job(store: kvs
 def test_a_job_that_no_worker_would_find_is_refused(kind: str, subject: str, due_ms: int) -> None:
     with pytest.raises(ValueError, match="not"):
         QUEUE.put(kind, subject, due_ms=due_ms)
+
+
+async def test_a_failure_in_a_task_group_of_the_handler_counts_as_an_attempt(
+    store: kvstore.Client, hurried: None
+) -> None:
+    async def in_a_group(run: JobRun) -> None:
+        async with asyncio.TaskGroup() as group:  # before Python 3.13, this leaves the task marked as cancelled
+            group.create_task(hopeless(run))
+
+    async with working(store, kind=in_a_group):
+        await store.txn(success=[QUEUE.put("kind", "a")])
+        await all_done(store)
+    assert [(parked.code, parked.job.attempt) for parked in await parked_in(store)] == [("internal", 2)]
+
+
+async def test_a_job_that_is_interrupted_again_and_again_waits_longer_each_time(store: kvstore.Client) -> None:
+    times_s: list[float] = []
+
+    async def refused(run: JobRun) -> None:
+        times_s.append(time.monotonic())
+        if len(times_s) <= 5:
+            raise kvstore.Refused("the store is full", code="quota_exceeded")
+        await counted(run)
+
+    async with working(store, kind=refused):
+        await store.txn(success=[QUEUE.put("kind", "a")])
+        await all_done(store)
+    assert times_s[5] - times_s[4] > 0.1  # the first pause is 0.01 s here

@@ -210,6 +210,52 @@ async def test_a_worker_that_has_lost_its_lease_changes_nothing_and_joins_again(
         await counted(runs[1])
 
 
+async def test_a_handler_that_fails_while_it_is_cancelled_does_not_keep_its_worker_from_joining_again(
+    store: kvstore.Client,
+) -> None:
+    runs: list[JobRun] = []
+
+    async def hangs_once(run: JobRun) -> None:
+        runs.append(run)
+        if len(runs) == 1:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise kvstore.Unavailable("the clean-up needs the store")
+        await counted(run)
+
+    async with working(store, kind=hangs_once):
+        await put(store, "kind", "a")
+        await becomes(lambda: runs, "the job has begun")
+        [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
+        await store.revoke_lease(lease)
+        await all_done(store)
+    assert len(runs) == 2
+
+
+async def test_large_results_wait_in_the_worker_and_not_before_its_keep_alives(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.client.queue.attempts._OPERATIONS_MAX", 100)
+    runs: list[JobRun] = []
+
+    async def keeps(run: JobRun) -> None:
+        runs.append(run)
+        await asyncio.Event().wait()
+
+    async with working(store, kind=keeps):
+        await put(store, "kind", range(20))
+        await becomes(lambda: len(runs) == 20, "all jobs have begun")
+        adds = [kvstore.Add(DONE + b"%d" % number, 1) for number in range(50)]
+        requests = requests_of(store)
+        ending = [asyncio.create_task(run.finish(success=adds)) for run in runs]
+        await asyncio.sleep(0)
+        assert sum(isinstance(one, kvstore.Txn) for one in requests) == 2
+        for task in ending[2:12]:
+            task.cancel()
+        assert await asyncio.gather(*ending[:2], *ending[12:]) == [True] * 10
+
+
 async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
