@@ -61,7 +61,7 @@ class _Row(Struct, frozen=True):
 
 
 _ROWS = (
-    _Row("`POST /v1/orders` alone, not paid", Workload.ORDERS, http.CONNECTIONS, (fastapi.SYSTEM,)),
+    _Row("unpaid order of one hot product", Workload.ORDERS, http.CONNECTIONS, (fastapi.SYSTEM,)),
     _Row("`GET /user/{id}`", Workload.USERS, http.CONNECTIONS, tuple(map(flask.system_name, flask.WORKER_CLASSES))),
     _Row("transaction on one hot product, 64 connections", "order-hot", 64, (postgres.SYSTEM,), postgres.ALL_ROWS),
     _Row("transaction on 1,000 products, 64 connections", "order-1000", 64, (postgres.SYSTEM,)),

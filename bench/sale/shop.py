@@ -25,6 +25,7 @@ from bench.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.system import Product, Setup
 from bench.websystem import CURRENCY, STOCK, wait_ready
+from services.orders.order.records import decode_order
 from services.shared.private_files import access_key
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
@@ -32,10 +33,12 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.web.public_keys import COPY_KEY, copy_of
 from services.shared.web.tokens import Role
 from services.tools.access_keys import give_access
+from services.tools.audit.orders import ORDERS
 from services.tools.audit.run import Report
 from services.users.signing_keys import SIGNING_KEYS
 
 _PRODUCTS_AT_ONCE = 16
+_JOBS_MAX = 10  # an idle shop has only the few jobs that never end
 
 
 class Shop:
@@ -81,9 +84,11 @@ class Shop:
         if done.returncode != 0:
             raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
         report = msgspec.json.decode(done.stdout, type=Report)
-        found = report.checked["orders"], report.checked["charges on the books"] - report.books_unsettled
-        if found != (sales, sales) or report.checked["jobs parked"]:
-            raise BenchError(f"{sales:,} orders were paid, but the auditor found {report.checked}")
+        try:
+            paid = asyncio.run(self._count_paid())
+        except kvstore.KvError as error:
+            raise BenchError(f"cannot read the orders: {error}") from None
+        check_counts(report, paid, sales)
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
 
     def check(self) -> None:
@@ -127,6 +132,10 @@ class Shop:
             with chdir(self._setup.directory):  # the master key of the order service is a file there
                 await store.put(COPY_KEY, await copy_of(store, self._setup.ring.public()))
 
+    async def _count_paid(self) -> int:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            return await count_paid(store)
+
     async def _put_products(self) -> None:
         """Create the products and their stock through the service, as staff do."""
         staff = f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.STAFF, 'bench')}\r\n".encode()
@@ -140,3 +149,19 @@ class Shop:
 
         with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
             await asyncio.gather(*map(put, self._setup.products))
+
+
+async def count_paid(store: kvstore.Client) -> int:
+    """Return the number of orders whose whole price is captured. Raises KvError."""
+    orders = (decode_order(record.value) async for record in store.scan(prefix=ORDERS))
+    return sum([order.captured == order.total async for order in orders])
+
+
+def check_counts(report: Report, paid: int, sales: int) -> None:
+    """Raise BenchError unless each sale is one paid order with one charge, and no work is left.
+
+    A clean report does not say that: the auditor allows unpaid orders, declined charges and waiting jobs."""
+    checked = report.checked
+    found = paid, checked["orders"], checked["charges on the books"] - report.books_unsettled
+    if found != (sales, sales, sales) or checked["jobs parked"] or checked["jobs due"] > _JOBS_MAX:
+        raise BenchError(f"the buyers saw {sales:,} sales, but {paid:,} orders are paid. The auditor found {checked}")

@@ -16,7 +16,9 @@ from bench.results import BenchError, Measurement
 from bench.sale import command, orders
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
+from bench.sale.shop import check_counts
 from bench.sale.system import Product
+from services.tools.audit.run import Report
 from services.users.signing_keys import KeyRing
 
 PENDING = {"id": 7, "state": "pending_payment", "total": 100, "captured": 0}
@@ -111,3 +113,16 @@ def test_a_ratio_compares_with_the_first_shop_of_the_same_round() -> None:
         for shop, rate in rates
     ]
     assert ("aged", "sales a second", "100 (90.0 to 320)", "0.80 (0.50 to 0.90)") in command.rows(measured)
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"paid": 49}, {"orders": 51}, {"charges on the books": 51}, {"jobs due": 52}, {"jobs parked": 1}]
+)
+def test_a_clean_audit_is_not_enough_if_an_order_is_unpaid_or_work_is_left(wrong: dict[str, int]) -> None:
+    def check(counts: dict[str, int]) -> None:
+        check_counts(Report(1, True, 71, counts, {}, [], True, 0, 1, 0.0), counts["paid"], sales=50)
+
+    right = {"paid": 50, "orders": 50, "charges on the books": 50, "jobs due": 2, "jobs parked": 0}
+    check(right)
+    with pytest.raises(BenchError, match="the buyers saw 50 sales"):
+        check(right | wrong)
