@@ -27,7 +27,7 @@ from kvstore.state.storage import StorageFailed
 from kvstore.system.env import SystemFiles
 
 
-async def one_made(_client: object, file: BinaryIO, *_: object) -> BackupResult:
+async def one_made(_client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
     writer = BackupWriter(file)
     writer.header(Header(2, "c", 1, 1, ""))
     writer.leases(())
@@ -92,7 +92,7 @@ def test_a_backup_does_not_replace_a_device_or_a_directory(directory: Path, caps
 def test_a_backup_that_fails_leaves_the_directory_as_it_was(
     directory: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, before: bytes | None
 ) -> None:
-    async def fails(_client: object, file: BinaryIO, *_: object) -> BackupResult:
+    async def fails(_client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
         file.write(b"something")
         raise error
 
@@ -139,7 +139,7 @@ def test_a_backup_whose_directory_cannot_be_synced_is_reported(
 
 
 def test_two_backups_with_the_same_name_do_not_mix(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def while_another_runs(client: object, opened: BinaryIO, *_: object) -> BackupResult:
+    async def while_another_runs(client: object, opened: BinaryIO, *_: object, **__: object) -> BackupResult:
         with monkeypatch.context() as inner:
             inner.setattr(client_backup, "back_up", one_made)
             await asyncio.to_thread(run, ["backup", str(directory / "file")])
