@@ -93,8 +93,8 @@ check: lint
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 2 lint collect
-	@echo "pytest, four at a time: what is quick, and the pages in a browser"
-	@$(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
+	@echo "pytest, six at a time: what is quick, and the pages in a browser"
+	@$(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
 	@echo "pytest, three at a time: clusters and simulation"
 	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
 

@@ -1,4 +1,4 @@
-"""A short version of `make fuzz`: each service as each kind of caller, with a fixed seed."""
+"""A short version of `make fuzz`: each service, with a fixed seed."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from tests.fuzz.campaign import Effort, endpoints_by_luck, fuzz_all
 from tests.fuzz.shops import SERVICES, WHO, FuzzedShop
 from tests.length import length
 
-# Together, these kinds of callers do everything once.
+# Together, these kinds of callers do every phase once.
 _PHASES = {"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"}
+_CALLERS = length(short=("staff", "admin"), long=WHO)  # these two reach every operation
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
 # The limits of all operations take thousands of requests. `make test-long` and `make fuzz` try them.
 _COVERED = length(short="POST /v1/orders", long="")
@@ -18,7 +19,7 @@ _EFFORT = Effort(seed=1, examples=3, phases=_PHASES, time_limit_s=_FOR_S, covere
 
 async def test_no_answer_breaks_the_document(tmp_path: Path) -> None:
     async with FuzzedShop(tmp_path, for_s=_FOR_S) as shop:
-        outcomes = await fuzz_all(shop, SERVICES, WHO, _EFFORT, lambda _: None)
+        outcomes = await fuzz_all(shop, SERVICES, _CALLERS, _EFFORT, lambda _: None)
         bad = [f"{one.service} as {one.who}:\n{one.report}" for one in outcomes if not one.is_good]
         assert not bad, "\n".join(bad)
         for service in SERVICES:

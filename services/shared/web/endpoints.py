@@ -481,6 +481,7 @@ def _nothing_there(rule: str = "") -> Problem:
     return Problem("not_found", f"There is nothing with this name, or you may not read it. {rule}".rstrip())
 
 
+@cache
 def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
     has_default = not any(field.required for field in msgspec.structs.fields(kind))
 
