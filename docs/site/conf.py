@@ -24,6 +24,7 @@ NAVIGATION = {
         "docs/deploy": "Deploy",
         "docs/operations": "Operations",
         "docs/performance": "Performance",
+        "docs/scale": "Scale",
         "docs/security": "Security",
         "docs/certificates": "Certificates",
         "docs/access": "Access keys",
