@@ -26,7 +26,7 @@ _STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Measure the store, the services, paid sales and other systems (the peers), and then the slowest writes "
-        "(the tail). Write one report with plots. It takes about 45 minutes, and needs `make bench-deps`."
+        "(the tail). Write one report with plots. It takes long, and needs `make bench-deps`."
     )
     add, peers = parser.add_argument, _STORES + _SERVICES
     add("--quick", action="store_true", help="one round, short windows, and a short tail with few records")
