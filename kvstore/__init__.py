@@ -35,6 +35,7 @@ from kvstore.protocol.errors import (
     StartupError,
     Unavailable,
 )
+from kvstore.protocol.keys import Key, KeyPart, Position, Value, key_bytes, key_parts, parse_key, show_key
 from kvstore.protocol.model import (
     AccessKey,
     AccessSecret,
@@ -71,6 +72,7 @@ from kvstore.protocol.model import (
     append_position,
     key_after,
     prefix_end,
+    present,
     unchanged,
 )
 from kvstore.system.certificates import Kept
@@ -99,6 +101,8 @@ __all__ = [
     "JobLost",
     "JobRun",
     "Kept",
+    "Key",
+    "KeyPart",
     "KvError",
     "Lease",
     "LeaseResult",
@@ -112,6 +116,7 @@ __all__ = [
     "Park",
     "ParkedJob",
     "PeerStatus",
+    "Position",
     "Put",
     "PutResult",
     "Queue",
@@ -131,6 +136,7 @@ __all__ = [
     "Txn",
     "TxnResult",
     "Unavailable",
+    "Value",
     "Watch",
     "Worker",
     "absent",
@@ -140,9 +146,14 @@ __all__ = [
     "connect",
     "connect_sync",
     "key_after",
+    "key_bytes",
+    "key_parts",
     "open_embedded",
     "open_embedded_sync",
+    "parse_key",
     "prefix_end",
+    "present",
+    "show_key",
     "unchanged",
 ]
 

@@ -13,6 +13,7 @@ import re
 from kvstore.protocol import model
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     Add,
     Append,
@@ -299,14 +300,14 @@ def _is_plain(txn: Txn) -> bool:
             key = part.start
         else:
             return False
-        if type(key) is not bytes or not 0 < len(key) <= model.KEY_BYTES_MAX:
+        if type(key) is not bytes or not 0 < len(key) <= KEY_BYTES_MAX:
             return False
     for compare in txn.compare:
         if not (
             type(compare) is Compare
             and compare.end is None
             and type(compare.key) is bytes
-            and 0 < len(compare.key) <= model.KEY_BYTES_MAX
+            and 0 < len(compare.key) <= KEY_BYTES_MAX
             and compare.target is not _VALUE
             and type(compare.operand) is int
             and 0 <= compare.operand <= model.INT64_MAX
@@ -377,12 +378,12 @@ def _check_key(key: bytes, path: tuple[int, ...]) -> None:
     _check_bytes("key", key)
     if not key:
         raise Refused("a key must not be empty", code="key_empty", operation=path)
-    if len(key) > model.KEY_BYTES_MAX:
+    if len(key) > KEY_BYTES_MAX:
         raise _key_too_large(key, path)
 
 
 def _key_too_large(key: bytes, path: tuple[int, ...]) -> Refused:
-    message = f"key of {len(key)} bytes is over the limit of {model.KEY_BYTES_MAX}"
+    message = f"key of {len(key)} bytes is over the limit of {KEY_BYTES_MAX}"
     return Refused(message, code="key_too_large", operation=path)
 
 
@@ -392,7 +393,7 @@ def _check_range(start: bytes, end: bytes | None, path: tuple[int, ...]) -> None
         return
     for key in (start, end):
         _check_bytes("key", key)
-        if len(key) > model.KEY_BYTES_MAX:
+        if len(key) > KEY_BYTES_MAX:
             raise _key_too_large(key, path)
     if end and end < start:
         raise Refused("a range's end is below its start", code="invalid_range", operation=path)

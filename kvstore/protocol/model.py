@@ -5,8 +5,11 @@ decodes and checks a request (`codec.py`). A tag never changes, and neither does
 to the end and has a default. A struct with more fields than this version knows is refused as a whole, because two
 replicas must never read one entry differently.
 
-Keys and values are bytes. A **range** is `[start, end)`. With `end=None` it is the one key `start`, and with `end=b""`
-it has no upper bound. `prefix_end` returns the end of the range of a prefix.
+Keys and values are bytes. An operation or a compare also takes text and tuples, and turns them into bytes at once
+(`keys.py`). Its `__init__` only tells that to type checkers.
+
+A **range** is `[start, end)`. With `end=None` it is the one key `start`, and with `end=b""` it has no upper bound.
+`prefix_end` returns the end of the range of a prefix.
 
 A **revision** is the number of a change of the store. Every transaction that changes something takes the next one.
 `create_revision`, `mod_revision` and `version` of a record mean what they mean in etcd.
@@ -14,15 +17,27 @@ A **revision** is the number of a change of the store. Every transaction that ch
 
 from __future__ import annotations
 
-import re
 from enum import IntEnum
-from typing import NamedTuple, Union
+from typing import TYPE_CHECKING, NamedTuple, Union
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
+
+from kvstore.protocol.keys import (
+    KEY_BYTES_MAX,
+    POSITION_FORMAT,
+    POSITION_PATTERN,
+    Key,
+    KeyPart,
+    Position,
+    Value,
+    key_bytes,
+    key_parts,
+    value_bytes,
+)
 
 # --- limits. A request beyond one is refused, and the message names the limit ----------------------------------------
 
-KEY_BYTES_MAX = 4 * 1024
 VALUE_BYTES_MAX = 1024 * 1024
 REQUEST_BYTES_MAX = 1536 * 1024
 RESULT_BYTES_MAX = 1024 * 1024
@@ -81,44 +96,44 @@ INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 RESTORED_AHEAD = 10**10
 
 
-def prefix_end(prefix: bytes) -> bytes:
+def prefix_end(prefix: Key) -> bytes:
     """Return the smallest key above all keys that start with `prefix`, or `b""` (no bound) if there is none."""
-    trimmed = prefix.rstrip(b"\xff")
+    trimmed = key_bytes(prefix, "prefix").rstrip(b"\xff")
     return trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else b""
 
 
-def key_after(key: bytes) -> bytes:
+def key_after(key: Key) -> bytes:
     """Return the smallest key after `key`. `range(key_after(last), end)` goes on after `last`, and an `end` of
     `key_after(last)` still includes `last`. For the largest possible key it returns `b""`, no bound."""
+    key = key_bytes(key)
     return key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
 
 
-def append_key(prefix: bytes, revision: int, number: int = 0) -> bytes:
+def append_key(prefix: Key, revision: int, number: int = 0) -> bytes:
     """Return the key that an `Append` creates in this revision, after `number` other appends of its transaction.
 
     kvstore.append_key(b"log/", 42)  # b"log/0000000000000000042-0000"
     """
-    return b"%b%019d-%04d" % (prefix, revision, number)
+    return key_bytes(prefix, "prefix") + POSITION_FORMAT % (revision, number)
 
 
 APPEND_SUFFIX_BYTES = len(append_key(b"", INT64_MAX, TXN_OPERATIONS_MAX))
-_APPEND_SUFFIX = re.compile(rb"([0-9]{19})-([0-9]{4})")
 
 
 def ends_like_append(key: bytes) -> bool:
     """Return whether an `Append` could create this key."""
-    return _APPEND_SUFFIX.fullmatch(key[-APPEND_SUFFIX_BYTES:]) is not None
+    return POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:]) is not None
 
 
-def append_position(key: bytes) -> tuple[int, int]:
+def append_position(key: bytes) -> Position:
     """Return the revision and the number at the end of a key that an `Append` has created. The prefix may be missing.
 
     Raises `ValueError` if the key ends in another way.
     """
-    found = _APPEND_SUFFIX.fullmatch(key[-APPEND_SUFFIX_BYTES:])
+    found = POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:])
     if found is None:
         raise ValueError(f"the key of an append ends like {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}")
-    return int(found[1]), int(found[2])
+    return Position(int(found[1]), int(found[2]))
 
 
 # --- records ---------------------------------------------------------------------------------------------------------
@@ -133,6 +148,16 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     mod_revision: int
     version: int
     lease: int = 0
+
+    @property
+    def parts(self) -> tuple[KeyPart, ...]:
+        """The key as a tuple. Raises `ValueError` if it was not made from one."""
+        return key_parts(self.key)
+
+    @property
+    def text(self) -> str:
+        """The value as text. Raises `ValueError` if it is not UTF-8."""
+        return self.value.decode()
 
 
 # --- access keys -----------------------------------------------------------------------------------------------------
@@ -180,6 +205,15 @@ class Put(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
     lease: int = 0
     prev: bool = False
 
+    if TYPE_CHECKING:
+
+        def __init__(self, key: Key, value: Value, lease: int = 0, prev: bool = False) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.key) is not bytes or type(self.value) is not bytes:
+            force_setattr(self, "key", key_bytes(self.key))
+            force_setattr(self, "value", value_bytes(self.value))
+
 
 class Delete(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
     """Delete a key or a range. With `prev`, the result has the deleted records."""
@@ -187,6 +221,14 @@ class Delete(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     start: bytes
     end: bytes | None = None
     prev: bool = False
+
+    if TYPE_CHECKING:
+
+        def __init__(self, start: Key, end: Key | None = None, prev: bool = False) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.start) is not bytes or self.end is not None:
+            _encode_range(self, "start")
 
 
 class SortBy(IntEnum):
@@ -218,6 +260,24 @@ class Range(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     reverse: bool = False
     sort: SortBy = SortBy.KEY
 
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            start: Key,
+            end: Key | None = None,
+            limit: int = 0,
+            revision: int = 0,
+            keys_only: bool = False,
+            count_only: bool = False,
+            reverse: bool = False,
+            sort: SortBy = SortBy.KEY,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.start) is not bytes or self.end is not None:
+            _encode_range(self, "start")
+
 
 class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=4):
     """Add `delta` to a value that is a signed 64-bit decimal number. An absent key counts as 0. The lease stays.
@@ -230,6 +290,14 @@ class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
     delta: int
     min: int | None = None
     max: int | None = None
+
+    if TYPE_CHECKING:
+
+        def __init__(self, key: Key, delta: int, min: int | None = None, max: int | None = None) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.key) is not bytes:
+            force_setattr(self, "key", key_bytes(self.key))
 
 
 class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
@@ -244,6 +312,15 @@ class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     prefix: bytes
     value: bytes
     lease: int = 0
+
+    if TYPE_CHECKING:
+
+        def __init__(self, prefix: Key, value: Value, lease: int = 0) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.prefix) is not bytes or type(self.value) is not bytes:
+            force_setattr(self, "prefix", key_bytes(self.prefix, "prefix"))
+            force_setattr(self, "value", value_bytes(self.value))
 
 
 class Target(IntEnum):
@@ -272,7 +349,7 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     condition on `VALUE` is false whatever the relation.
 
     With `end`, the condition must hold for every record of the range. In an empty range it holds, except for `COUNT`.
-    `operand` is bytes for `VALUE`, and an int for all others.
+    `operand` is bytes or text for `VALUE`, and an int for all others.
     """
 
     key: bytes
@@ -281,13 +358,37 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     operand: bytes | int
     end: bytes | None = None
 
+    if TYPE_CHECKING:
 
-def absent(key: bytes) -> Compare:
+        def __init__(
+            self, key: Key, target: Target, relation: Relation, operand: Value | int, end: Key | None = None
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        if type(self.key) is not bytes or self.end is not None:
+            _encode_range(self, "key")
+        if isinstance(self.operand, str):
+            force_setattr(self, "operand", value_bytes(self.operand, "operand"))
+
+
+def _encode_range(part: Delete | Range | Compare, start: str) -> None:
+    """Turn both ends of a range into bytes. `start` is the name of the field with its first key."""
+    force_setattr(part, start, key_bytes(getattr(part, start)))
+    if part.end is not None:
+        force_setattr(part, "end", key_bytes(part.end, "end"))
+
+
+def absent(key: Key) -> Compare:
     """Return a condition that holds if there is no record with this key."""
     return Compare(key, Target.VERSION, Relation.EQUAL, 0)
 
 
-def unchanged(key: bytes, revision: int) -> Compare:
+def present(key: Key) -> Compare:
+    """Return a condition that holds if there is a record with this key."""
+    return Compare(key, Target.VERSION, Relation.GREATER, 0)
+
+
+def unchanged(key: Key, revision: int) -> Compare:
     """Return a condition that holds if the record was last written at `revision`, which is its `mod_revision`. With 0,
     it holds if there is no record."""
     return Compare(key, Target.MOD_REVISION, Relation.EQUAL, revision)
@@ -583,6 +684,11 @@ class AppendResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
     revision: int
     key: bytes
 
+    @property
+    def parts(self) -> tuple[KeyPart, ...]:
+        """The key as a tuple. Raises `ValueError` if it was not made from one."""
+        return key_parts(self.key)
+
 
 class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=5):
     revision: int
@@ -727,6 +833,11 @@ class Event(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     revision: int
     record: Record | None = None
     prev: Record | None = None
+
+    @property
+    def parts(self) -> tuple[KeyPart, ...]:
+        """The key as a tuple. Raises `ValueError` if it was not made from one."""
+        return key_parts(self.key)
 
     @property
     def deleted(self) -> bool:

@@ -17,7 +17,8 @@ from typing import TypeVar, cast
 import msgspec
 from msgspec import Struct
 
-from kvstore.protocol.model import KEY_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
+from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.model import VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
 from kvstore.redis.view import TimeNotCommitted, View

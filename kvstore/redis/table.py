@@ -15,7 +15,8 @@ from itertools import chain, islice
 
 from msgspec import Struct
 
-from kvstore.protocol.model import KEY_BYTES_MAX, RESULT_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
+from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.model import RESULT_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.errors import CommandError, RequestRefused
 from kvstore.redis.view import View
 from kvstore.work import pace, paced

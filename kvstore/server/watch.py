@@ -43,6 +43,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.server.admission import ended
 from kvstore.server.in_order import InOrder, in_order
@@ -81,7 +82,7 @@ PROGRESS_S = 1.0
 # Time for several elections: the first ones may fail.
 LEADERLESS_S = 3.0
 # An interval needs an end, so this is a key above all others.
-_ABOVE_ALL_KEYS = b"\xff" * (model.KEY_BYTES_MAX + 1)
+_ABOVE_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
 _serial_of = attrgetter("serial")
 
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.database import REDIS_ROOT, Shared
@@ -230,7 +231,7 @@ class _Records:
             yield key, packed[HEADER_BYTES:]
 
     def put(self, key: bytes, value: bytes) -> None:
-        too_large = len(key) > model.KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
+        too_large = len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
         if too_large and self._view.rules >= versions.WITH_WORK:
             raise RequestRefused(f"ERR this would make a record of more than {model.VALUE_BYTES_MAX} bytes")
         self.work.spend(_RECORD_US + (len(key) + len(value)) // BYTES_PER_US)

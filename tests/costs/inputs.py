@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, NamedTuple, TypeVar
 
 from kvstore.protocol import codec, model
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
 from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 
@@ -217,7 +218,7 @@ def _add(choose: _Choices) -> Callable[[], model.Add]:
 
 def _append(choose: _Choices) -> Callable[[], model.Append]:
     key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE)
-    return lambda: model.Append(choose.filled(key)[: model.KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
+    return lambda: model.Append(choose.filled(key)[: KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
 
 
 def _txn(choose: _Choices) -> Txn:

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from kvstore.client.transaction import Transaction
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
-    KEY_BYTES_MAX,
     Add,
     Compare,
     Delete,

@@ -18,6 +18,7 @@ from kvstore.client.verify import ReplicaDigest, Verified, verify
 from kvstore.protocol import codec, model
 from kvstore.protocol.backup import PagedHash
 from kvstore.protocol.errors import Refused, Unavailable, error_for
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Digest, DigestResult, ErrorResult, Member, NodeStatus, RangeResult, Record
 from kvstore.protocol.packing import pack
 from kvstore.state import txn
@@ -152,9 +153,9 @@ async def test_a_replica_that_lacks_the_last_records_is_found() -> None:
 async def test_the_largest_key_of_all_ends_its_page() -> None:
     cluster = Replicas(filled(), filled(), filled())
     for replica in cluster.replicas.values():
-        replica.put(b"\xff" * model.KEY_BYTES_MAX, b"")
+        replica.put(b"\xff" * KEY_BYTES_MAX, b"")
     assert (await cluster.verify()).agree
-    cluster.replicas["n2"].damage(b"\xff" * model.KEY_BYTES_MAX, b"x", since=41)
+    cluster.replicas["n2"].damage(b"\xff" * KEY_BYTES_MAX, b"x", since=41)
     assert since(await cluster.verify()) == {"n2": 41}
 
 

@@ -11,6 +11,7 @@ import pytest
 import kvstore
 from kvstore import Client, Refused
 from kvstore.protocol import limits, model
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Add, Compare, Delete, Put, Range, Relation, Target, Txn
 from tests.fakes.server import FakeCluster
 
@@ -73,13 +74,13 @@ async def test_nesting_is_limited_independently_of_the_stack(kv: Client, depth: 
         limits.is_read_only(nested(depth, innermost))
 
 
-HUGE = b"k" * (model.KEY_BYTES_MAX + 1)
+HUGE = b"k" * (KEY_BYTES_MAX + 1)
 
 
 @pytest.mark.parametrize(
     ("operation", "code"),
     [
-        (Put(b"k" * model.KEY_BYTES_MAX, b"v" * model.VALUE_BYTES_MAX, lease=model.LEASE_ID_MAX), None),
+        (Put(b"k" * KEY_BYTES_MAX, b"v" * model.VALUE_BYTES_MAX, lease=model.LEASE_ID_MAX), None),
         (Put(b"", b""), "key_empty"),
         (Put(HUGE, b""), "key_too_large"),
         (Put(b"k", b"v" * (model.VALUE_BYTES_MAX + 1)), "value_too_large"),

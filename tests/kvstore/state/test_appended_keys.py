@@ -10,6 +10,7 @@ import kvstore
 from kvstore.cli import txn_text
 from kvstore.protocol import limits, model, versions
 from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Add, Append, AppendResult, Delete, Put, Txn, append_key, append_position
 from kvstore.server import quota
 from kvstore.state.rights import could_forge
@@ -60,7 +61,7 @@ def test_it_is_checked_like_a_put(in_transaction: bool) -> None:
     def sent(append: Append) -> Append | Txn:
         return Txn(failure=(append,)) if in_transaction else append
 
-    longest = bytes(model.KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES)
+    longest = bytes(KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES)
     limits.check_mutation(sent(Append(longest, b"")), 0)
     for code, append in {
         "key_too_large": Append(longest + b"/", b""),

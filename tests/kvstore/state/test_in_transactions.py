@@ -11,10 +11,10 @@ from kvstore.client import transaction
 from kvstore.client.transaction import Transaction
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
-    KEY_BYTES_MAX,
     Delete,
     ErrorResult,
     Put,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.protocol import model
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     Add,
     Delete,
@@ -210,7 +211,7 @@ def test_a_refused_write_is_not_counted_under_its_lease(node: StateNode) -> None
 
 
 def test_a_list_of_too_many_leased_keys_is_refused(node: StateNode) -> None:
-    keys = [b"%04d" % number + bytes(model.KEY_BYTES_MAX - 4) for number in range(256)]
+    keys = [b"%04d" % number + bytes(KEY_BYTES_MAX - 4) for number in range(256)]
     node.do(GrantLease(TTL_MS, 1))
     for key in keys[:-1]:
         node.do(Put(key, b"", 1))

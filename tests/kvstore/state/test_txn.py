@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.protocol import codec, model
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
@@ -382,7 +383,7 @@ def test_one_operation_looks_at_a_bounded_number_of_records(store: Store, monkey
 
 
 def test_a_single_record_always_fits(store: Store) -> None:
-    key = bytes(model.KEY_BYTES_MAX)
+    key = bytes(KEY_BYTES_MAX)
     store.do(Put(key, bytes(VALUE_BYTES_MAX)))
     assert len(store.read(Range(b"", b"")).records) == 1
     assert len(store.read(Txn(success=(Range(b"", b""),))).results[0].records) == 1

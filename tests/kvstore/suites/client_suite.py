@@ -18,10 +18,10 @@ import pytest
 import kvstore
 from kvstore import Add, Client, Compare, Delete, Put, Range, Refused, Relation, SortBy, Target, Transaction, Txn
 from kvstore.protocol import model
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
-    KEY_BYTES_MAX,
     REQUEST_BYTES_MAX,
     TXN_OPERATIONS_MAX,
     VALUE_BYTES_MAX,
