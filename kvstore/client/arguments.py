@@ -1,4 +1,4 @@
-"""Checks of the arguments of a call: keys, values, numbers, ranges, and durations in seconds.
+"""Checks of the arguments of a call: numbers, ranges, and durations in seconds.
 
 An argument of a wrong type raises a `TypeError` that names it. A number out of its bounds (nan also) raises a
 `ValueError`. Both come before anything is sent.
@@ -6,15 +6,13 @@ An argument of a wrong type raises a `TypeError` that names it. A number out of 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from kvstore.protocol.keys import Key, key_bytes
 from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, prefix_end
 
 # No caller waits through a longer outage, and a forgotten call does not live for ever.
 TIMEOUT_MAX_S = 3600.0
-
-
-def check_bytes(name: str, value: object) -> None:
-    if type(value) is not bytes and not isinstance(value, bytes):
-        raise TypeError(f"{name} must be bytes, not {type(value).__name__}")
 
 
 def check_int(name: str, value: object) -> None:
@@ -22,17 +20,24 @@ def check_int(name: str, value: object) -> None:
         raise TypeError(f"{name} must be an int, not {type(value).__name__}")
 
 
-def bounds(start: bytes, end: bytes | None, prefix: bytes | None) -> tuple[bytes, bytes | None]:
+def bounds(start: Key, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
     """Return the range `[start, end)` that the caller means: the given one, or that of the prefix."""
     if prefix is not None:
         if start or end is not None:
             raise ValueError("give either a prefix, or start and end, not both")
-        check_bytes("prefix", prefix)
+        prefix = key_bytes(prefix, "prefix")
         return prefix, prefix_end(prefix)
-    check_bytes("start", start)
+    start = key_bytes(start, "start")
     if end is not None:
-        check_bytes("end", end)
+        end = key_bytes(end, "end")
     return start, end
+
+
+def checked_keys(name: str, keys: Iterable[Key]) -> list[Key]:
+    """Return several keys as a list. A single key is refused: its letters or parts would silently count as keys."""
+    if isinstance(keys, (str, bytes)) or (isinstance(keys, tuple) and not all(type(key) is bytes for key in keys)):
+        raise TypeError(f'{name} must be a list, such as ["a", ("b", 1)]; a {type(keys).__name__} is a single key')
+    return list(keys)
 
 
 def checked_timeout(timeout: float) -> float:

@@ -16,14 +16,14 @@ import logging
 import os
 import random
 from asyncio import get_running_loop
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import AbstractContextManager
 from inspect import isawaitable
 from typing import Literal, TypeVar, cast
 
 from msgspec.structs import asdict
 
-from kvstore.client.arguments import bounds, check_bytes, check_int, checked_timeout, ttl_ms
+from kvstore.client.arguments import bounds, check_int, checked_keys, checked_timeout, ttl_ms
 from kvstore.client.call import AdminCall, Call, ReadCall
 from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.connection import Connector
@@ -39,6 +39,7 @@ from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
 from kvstore.protocol import codec, defaults, limits, model
 from kvstore.protocol.errors import InternalError, Refused, Unavailable
+from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     ANYBODY,
     AccessKey,
@@ -214,7 +215,7 @@ class Client:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     async def put(
-        self, key: bytes, value: bytes, *, lease: int = 0, prev: bool = False, timeout: float | None = None
+        self, key: Key, value: Value, *, lease: int = 0, prev: bool = False, timeout: float | None = None
     ) -> PutResult:
         """Set `key` to `value`. Returns the new `revision`.
 
@@ -226,13 +227,11 @@ class Client:
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
-        check_bytes("key", key)
-        check_bytes("value", value)
         check_int("lease", lease)
         return expect(await self._write(Put(key, value, lease, prev), timeout), PutResult)
 
     async def delete(
-        self, key: bytes, end: bytes | None = None, *, prev: bool = False, timeout: float | None = None
+        self, key: Key, end: Key | None = None, *, prev: bool = False, timeout: float | None = None
     ) -> DeleteResult:
         """Delete one key, or all keys from `key` up to, not including, `end`. Returns how many were `deleted`.
 
@@ -245,19 +244,15 @@ class Client:
         All keys are deleted at the same moment. Raises `Refused` with the code `range_too_large` if there are more than
         25,000 records or 32 MiB: then delete the range in parts.
         """
-        check_bytes("key", key)
-        if end is not None:
-            check_bytes("end", end)
         return expect(await self._write(Delete(key, end, prev), timeout), DeleteResult)
 
-    async def delete_prefix(self, prefix: bytes, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
+    async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
         """Delete every key that starts with `prefix`. Returns and raises the same as `delete`."""
-        check_bytes("prefix", prefix)
         return expect(await self._write(Delete(prefix, prefix_end(prefix), prev), timeout), DeleteResult)
 
     async def add(
         self,
-        key: bytes,
+        key: Key,
         delta: int,
         *,
         min: int | None = None,
@@ -276,15 +271,12 @@ class Client:
         - `overflow`: the sum would not fit into 64 bits, including the sign.
         - `not_a_number`: the value is not a whole number, or does not fit into 64 bits.
         """
-        check_bytes("key", key)
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is not None:
                 check_int(name, number)
         return expect(await self._write(Add(key, delta, min, max), timeout), AddResult)
 
-    async def append(
-        self, prefix: bytes, value: bytes, *, lease: int = 0, timeout: float | None = None
-    ) -> AppendResult:
+    async def append(self, prefix: Key, value: Value, *, lease: int = 0, timeout: float | None = None) -> AppendResult:
         """Create a record whose key is `prefix` and the revision of this write. Returns the `key` and the `revision`.
 
             result = await kv.append(b"log/", b"opened")
@@ -295,8 +287,6 @@ class Client:
 
         Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
         """
-        check_bytes("prefix", prefix)
-        check_bytes("value", value)
         check_int("lease", lease)
         return expect(await self._write(Append(prefix, value, lease), timeout), AppendResult)
 
@@ -416,7 +406,7 @@ class Client:
 
     def lock(
         self,
-        name: str | bytes,
+        name: Key,
         *,
         ttl_s: float = LOCK_TTL_S,
         wait_s: float | None = None,
@@ -441,7 +431,7 @@ class Client:
         """
         return Lock(self, name, b"", ttl_s, wait_s, on_lost)
 
-    def election(self, name: str | bytes) -> Election:
+    def election(self, name: Key) -> Election:
         """Return an election: a lock that also shows everybody who holds it.
 
             async with kv.election("billing").campaign(b"host-1"):
@@ -454,7 +444,7 @@ class Client:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def get(
-        self, key: bytes, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
+        self, key: Key, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
     ) -> Record | None:
         """Return the record of one key, or `None` if there is none.
 
@@ -470,7 +460,6 @@ class Client:
         Raises `Refused` with the code `revision_compacted` if that revision is forgotten, or `revision_in_future` if
         the store has not reached it. (A `local` read waits for its node to reach it.)
         """
-        check_bytes("key", key)
         check_int("revision", revision)
         ask, whom = _level(level)
         result = await self._read(Range(key, None, 0, revision), ask, revision, timeout, whom)
@@ -479,10 +468,10 @@ class Client:
 
     async def range(
         self,
-        start: bytes = b"",
-        end: bytes | None = None,
+        start: Key = b"",
+        end: Key | None = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Key | None = None,
         limit: int = 0,
         revision: int = 0,
         keys_only: bool = False,
@@ -525,10 +514,10 @@ class Client:
 
     async def scan(
         self,
-        start: bytes = b"",
-        end: bytes | None = None,
+        start: Key = b"",
+        end: Key | None = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Key | None = None,
         revision: int = 0,
         keys_only: bool = False,
         reverse: bool = False,
@@ -569,8 +558,8 @@ class Client:
 
     async def digest(
         self,
-        start: bytes = b"",
-        end: bytes = b"",
+        start: Key = b"",
+        end: Key = b"",
         *,
         revision: int,
         limit: int = model.DIGEST_RECORDS_MAX,
@@ -584,9 +573,7 @@ class Client:
         hashes at most `limit` records or `limit_bytes` bytes, and returns the `last` key in the hash, which is empty at
         the end of the range. `address` is the node to ask. Without it, any node answers.
         """
-        check_bytes("start", start)
-        check_bytes("end", end)
-        request = model.Digest(start, end, revision, limit, limit_bytes)
+        request = model.Digest(key_bytes(start, "start"), key_bytes(end, "end"), revision, limit, limit_bytes)
         level = codec.ReadLevel.LOCAL
         return expect(await self._read(request, level, revision, timeout, Route.ANY, address), DigestResult)
 
@@ -631,10 +618,10 @@ class Client:
 
     def watch(
         self,
-        start: bytes = b"",
-        end: bytes | None = None,
+        start: Key = b"",
+        end: Key | None = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Key | None = None,
         from_revision: int = 0,
         prev: bool = False,
         puts: bool = True,
@@ -803,9 +790,9 @@ class Client:
         self,
         name: str,
         *,
-        read: Sequence[bytes] = (),
-        write: Sequence[bytes] = (),
-        append: Sequence[bytes] = (),
+        read: Collection[Key] = (),
+        write: Collection[Key] = (),
+        append: Collection[Key] = (),
         retention_s: float = 0,
         admin: bool = False,
         secret: str = "",
@@ -842,9 +829,9 @@ class Client:
         self,
         name: str,
         *,
-        read: Sequence[bytes] | None = None,
-        write: Sequence[bytes] | None = None,
-        append: Sequence[bytes] | None = None,
+        read: Collection[Key] | None = None,
+        write: Collection[Key] | None = None,
+        append: Collection[Key] | None = None,
         retention_s: float | None = None,
         admin: bool | None = None,
         timeout: float | None = None,
@@ -1113,7 +1100,7 @@ def _encode(request: model.Mutation | model.Read) -> bytes:
         raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
 
 
-def _with_append(request: SetAccess, append: Sequence[bytes] | None, retention_s: float | None) -> SetAccess:
+def _with_append(request: SetAccess, append: Collection[Key] | None, retention_s: float | None) -> SetAccess:
     """Return the request that also sets these rights. If both are None, it works with clusters before version 8."""
     if append is None and retention_s is None:
         return request
@@ -1124,7 +1111,5 @@ def _with_append(request: SetAccess, append: Sequence[bytes] | None, retention_s
     )
 
 
-def _prefixes(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:
-    for prefix in prefixes:
-        check_bytes("prefix", prefix)
-    return tuple(dict.fromkeys(prefixes))
+def _prefixes(prefixes: Collection[Key]) -> tuple[bytes, ...]:
+    return tuple(dict.fromkeys([key_bytes(prefix, "prefix") for prefix in checked_keys("prefixes", prefixes)]))

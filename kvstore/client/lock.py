@@ -43,6 +43,7 @@ from kvstore.client.blocks import AsyncBlock
 from kvstore.client.lease import Lease, LeaseCalls
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.keys import Key, Value, key_bytes, show_key, value_bytes
 from kvstore.protocol.model import (
     Compare,
     Operation,
@@ -83,10 +84,12 @@ class LockCalls(LeaseCalls, Protocol):
     ) -> Watch: ...
 
 
-def lock_prefix(name: str | bytes) -> bytes:
+def lock_prefix(name: Key) -> bytes:
     """Return the prefix of the keys of all clients that hold or want the lock. Raises `ValueError` for an invalid
     name."""
-    text = name.encode() if isinstance(name, str) else name
+    text = key_bytes(name, "name")
+    if text and isinstance(name, tuple):
+        text = show_key(text).encode()  # the bytes of a tuple have NULs
     if not text or b"\x00" in text:
         raise ValueError("a lock's name must not be empty, and must not contain a NUL")
     return LOCKS + text + b"\x00"  # the NUL separates the lock "a" from the lock "ab"
@@ -99,8 +102,8 @@ class Lock(AsyncBlock):
     def __init__(
         self,
         client: LockCalls,
-        name: str | bytes,
-        value: bytes,
+        name: Key,
+        value: Value,
         ttl_s: float,
         wait_s: float | None,
         on_lost: Callable[[], object] | None,
@@ -108,7 +111,7 @@ class Lock(AsyncBlock):
         self._client = client
         self._name = name
         self._prefix = lock_prefix(name)
-        self._value = value
+        self._value = value_bytes(value)
         ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
         self._ttl_s = ttl_s
         self._wait_s = checked_wait(wait_s)
@@ -294,14 +297,14 @@ def _lost_in_line(trouble: str = "") -> Unavailable:
 class Election:
     """An election: a lock whose holder shows a value to everybody. `Client.election` makes it."""
 
-    def __init__(self, client: LockCalls, name: str | bytes) -> None:
+    def __init__(self, client: LockCalls, name: Key) -> None:
         self._client = client
         self._name = name
         self._prefix = lock_prefix(name)
 
     def campaign(
         self,
-        value: bytes,
+        value: Value,
         *,
         ttl_s: float = LOCK_TTL_S,
         wait_s: float | None = None,

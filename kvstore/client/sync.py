@@ -33,6 +33,7 @@ from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.transaction import Transaction
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Event, TxnResult
 
 P = ParamSpec("P")
@@ -456,7 +457,7 @@ class SyncClient:
 
     def lock(
         self,
-        name: str | bytes,
+        name: Key,
         *,
         ttl_s: float = LOCK_TTL_S,
         wait_s: float | None = None,
@@ -472,7 +473,7 @@ class SyncClient:
         thread = self._thread()
         return Held(thread, thread.client.lock(name, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
 
-    def election(self, name: str | bytes) -> SyncElection:
+    def election(self, name: Key) -> SyncElection:
         """Return an election. See `Client.election`."""
         thread = self._thread()
         return SyncElection(thread, thread.client.election(name))
@@ -550,7 +551,7 @@ class SyncElection(_Part[Election]):
 
     def campaign(
         self,
-        value: bytes,
+        value: Value,
         *,
         ttl_s: float = LOCK_TTL_S,
         wait_s: float | None = None,

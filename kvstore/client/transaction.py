@@ -30,10 +30,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.client.arguments import bounds, check_bytes, check_int
+from kvstore.client.arguments import bounds, check_int
 from kvstore.client.blocks import AsyncBlock
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
@@ -112,14 +113,14 @@ class Transaction(AsyncBlock):
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    async def get(self, key: bytes) -> Record | None:
+    async def get(self, key: Key) -> Record | None:
         """Return the record of one key as this transaction sees it, or `None`.
 
         If the transaction has written the key itself, the record has the new value, but still the old
         `create_revision`, `mod_revision` and `version`. They are 0 if the key is new or was not read.
         """
         self._check_open()
-        check_bytes("key", key)
+        key = key_bytes(key)
         write = self._writes.get(key)
         if isinstance(write, Delete):
             return None
@@ -131,10 +132,10 @@ class Transaction(AsyncBlock):
 
     async def range(
         self,
-        start: bytes = b"",
-        end: bytes | None = None,
+        start: Key = b"",
+        end: Key | None = None,
         *,
-        prefix: bytes | None = None,
+        prefix: Key | None = None,
         limit: int = 0,
         keys_only: bool = False,
         reverse: bool = False,
@@ -163,21 +164,18 @@ class Transaction(AsyncBlock):
 
     # --- writes: kept here until the commit ---------------------------------------------------------------------------
 
-    def put(self, key: bytes, value: bytes, *, lease: int = 0) -> None:
+    def put(self, key: Key, value: Value, *, lease: int = 0) -> None:
         """Set `key` to `value` at the commit. The record is deleted when the lease with the id `lease` ends, if there
         is one."""
         self._check_open()
-        check_bytes("key", key)
-        check_bytes("value", value)
         self._write(Put(key, value, lease))
 
-    def delete(self, key: bytes) -> None:
+    def delete(self, key: Key) -> None:
         """Delete one key at the commit. If it is not there, nothing happens."""
         self._check_open()
-        check_bytes("key", key)
         self._write(Delete(key))
 
-    async def delete_range(self, start: bytes = b"", end: bytes | None = None, *, prefix: bytes | None = None) -> int:
+    async def delete_range(self, start: Key = b"", end: Key | None = None, *, prefix: Key | None = None) -> int:
         """Delete every key of a range or prefix at the commit. Returns how many keys there are.
 
         The keys are read now, and the commit checks the range. Each key counts as one operation.
@@ -187,7 +185,7 @@ class Transaction(AsyncBlock):
             self._write(Delete(record.key))
         return found.count
 
-    def add(self, key: bytes, delta: int, *, min: int | None = None, max: int | None = None) -> None:
+    def add(self, key: Key, delta: int, *, min: int | None = None, max: int | None = None) -> None:
         """Add `delta` to the number at `key` at the commit. A missing key counts as 0. See `Client.add`.
 
         If the transaction has not read the key, this never conflicts with other clients. The store then checks `min`
@@ -195,7 +193,7 @@ class Transaction(AsyncBlock):
         key, the sum is checked at once.
         """
         self._check_open()
-        check_bytes("key", key)
+        key = key_bytes(key)
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is None:
                 continue
@@ -215,15 +213,13 @@ class Transaction(AsyncBlock):
                 _as_added(added, self._known(key))
             self._write(added)
 
-    def append(self, prefix: bytes, value: bytes, *, lease: int = 0) -> None:
+    def append(self, prefix: Key, value: Value, *, lease: int = 0) -> None:
         """Create a record at the commit, whose key is `prefix` and the revision of the commit. See `Client.append`.
 
         This never conflicts with other clients. The reads of this transaction do not see the record. After the commit,
         its key is in `result`.
         """
         self._check_open()
-        check_bytes("prefix", prefix)
-        check_bytes("value", value)
         self._check_room()
         self._appends.append(Append(prefix, value, lease))
 

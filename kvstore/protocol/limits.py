@@ -286,7 +286,7 @@ def _is_plain(txn: Txn) -> bool:
         if type(part) is Put or type(part) is Append:
             key = part.key if type(part) is Put else _appended_key(part.prefix)  # type: ignore[union-attr]
             value = part.value
-            if type(value) is not bytes or len(value) > model.VALUE_BYTES_MAX:
+            if len(value) > model.VALUE_BYTES_MAX:
                 return False
             if part.lease != 0 and not 0 < part.lease <= model.LEASE_ID_MAX:
                 return False
@@ -300,13 +300,12 @@ def _is_plain(txn: Txn) -> bool:
             key = part.start
         else:
             return False
-        if type(key) is not bytes or not 0 < len(key) <= KEY_BYTES_MAX:
+        if not 0 < len(key) <= KEY_BYTES_MAX:
             return False
     for compare in txn.compare:
         if not (
             type(compare) is Compare
             and compare.end is None
-            and type(compare.key) is bytes
             and 0 < len(compare.key) <= KEY_BYTES_MAX
             and compare.target is not _VALUE
             and type(compare.operand) is int
@@ -318,7 +317,6 @@ def _is_plain(txn: Txn) -> bool:
 
 def _appended_key(prefix: bytes) -> bytes:
     """Return a key of the length that an `Append` to this prefix creates."""
-    _check_bytes("prefix", prefix)
     return prefix + _ANY_SUFFIX
 
 
@@ -326,7 +324,6 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     kind = type(operation)
     if kind is Put or kind is Append:
         _check_key(operation.key if kind is Put else _appended_key(operation.prefix), path)  # type: ignore[union-attr]
-        _check_bytes("value", operation.value)  # type: ignore[union-attr]
         if operation.lease:  # type: ignore[union-attr]
             _check_lease(operation.lease, 0, path)  # type: ignore[union-attr]
         size = len(operation.value)  # type: ignore[union-attr]
@@ -369,13 +366,7 @@ def _at(path: tuple[int, ...]) -> str:
     return f" (operation {'.'.join(map(str, path))})" if path else ""
 
 
-def _check_bytes(name: str, value: object) -> None:
-    if not isinstance(value, bytes):
-        raise TypeError(f"{name} must be bytes, not {type(value).__name__}")
-
-
 def _check_key(key: bytes, path: tuple[int, ...]) -> None:
-    _check_bytes("key", key)
     if not key:
         raise Refused("a key must not be empty", code="key_empty", operation=path)
     if len(key) > KEY_BYTES_MAX:
@@ -392,7 +383,6 @@ def _check_range(start: bytes, end: bytes | None, path: tuple[int, ...]) -> None
         _check_key(start, path)
         return
     for key in (start, end):
-        _check_bytes("key", key)
         if len(key) > KEY_BYTES_MAX:
             raise _key_too_large(key, path)
     if end and end < start:
