@@ -1,5 +1,6 @@
 # Needs python3 (3.11 or newer), python3-venv and make. Everything else goes into .venv, at the versions of
 # constraints.txt, and is installed again only when that file or pyproject.toml changes.
+# macOS has GNU make 3.81 and the tools of BSD: use nothing newer, and no option that only GNU's tools have.
 
 PYTHON ?= python3
 VENV := .venv
@@ -10,38 +11,45 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
-	@echo "make run         start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
-	@echo "make run STORES=2  the same, with a cluster of three nodes for each service"
-	@echo "make check       lint, types, and the tests nearest to your change: an answer in under a minute"
-	@echo "make test        lint, types and all tests"
-	@echo "make test-long   the same with more seeds, kills and losses of power"
-	@echo "make test-slow   the same while other work takes three quarters of the machine: no test may race the clock"
-	@echo "make lint        ruff, mypy, and the wording of comments and pages"
-	@echo "make docs        a website of all pages, with search and a reference of the Python API, in build/site"
-	@echo "make pictures    take the screenshots of the README again (PICTURES='--all build/pictures' takes every page)"
-	@echo "make browser-deps  install Chromium, for the tests in the browser (Debian package; asks for root)"
-	@echo "make sim         simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
-	@echo "make mutants     take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
-	@echo "make mutation    small faults in the code that decides on money, stock and rights: which one does no test notice?"
-	@echo "make chaos       faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
-	@echo "make chaos-shop  shoppers, kills, outages of each service and cluster, a provider that fails; then the auditor (MINUTES=10 SEED=1)"
-	@echo "make hardships   few descriptors, a full disk, new addresses, a restore: how long until a program takes orders again"
-	@echo "make deploy-drill three machines with TLS and access keys: customers buy while a team renews, replaces and loses things"
-	@echo "make redis-libraries  celery, django and others on the Redis gateway, while the leader is killed every 10 s"
-	@echo "make redis-suite Redis's own tests and those of fakeredis on the Redis gateway: does one fail that is not known to?"
-	@echo "make costs       search for the requests that cost a node most time and memory (MINUTES=10 SEED=1)"
-	@echo "make fuzz        both services from their own OpenAPI documents, as every kind of caller (MINUTES=20 SEED=1)"
-	@echo "make options     values at the edges for all options of all commands: does one end with a traceback?"
-	@echo "make security    try the attacks of docs/security.md on three nodes and the services (ATTACK=flood MINUTES=10 SEED=1)"
-	@echo "make audit       known vulnerabilities of the packages in constraints.txt"
-	@echo "make upgrade     a rolling upgrade under load from an earlier commit (FROM=HEAD~1 chooses which)"
-	@echo "make watches     10,000 watches on 100 connections under 2,000 writes/s: complete, in order, within bounds"
-	@echo "make scale       5,000,000 records: memory of a node, rates beside those of 10,000, and how soon a killed node is back"
-	@echo "make join        a node joins three that hold 1 GB, under half of the load that they take: how long, and who notices"
-	@echo "make bench       store, services and peers: one report with plots in build/bench (BENCH='report --quick' or 'compare HEAD')"
-	@echo "make bench-micro what the hot functions cost, one by one"
-	@echo "make bench-deps  install those peers: etcd, PostgreSQL, Redis, wrk (Debian packages; asks for root)"
-	@echo "make clean       remove .venv, caches and ./data"
+	@echo "Every day"
+	@echo "  make run              start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
+	@echo "  make check            lint, types, and the tests nearest to your change: an answer in under a minute"
+	@echo "  make test             lint, types and all tests"
+	@echo "  make docs             a website of all pages, with search and a reference of the Python API, in build/site"
+	@echo "  make clean            remove .venv, caches and ./data"
+	@echo
+	@echo "More ways to run and test"
+	@echo "  make run STORES=2     the same, with a cluster of three nodes for each service"
+	@echo "  make lint             ruff, mypy, and the wording of comments and pages"
+	@echo "  make test-long        the same with more seeds, kills and losses of power"
+	@echo "  make test-slow        the same while other work takes three quarters of the machine: no test may race the clock"
+	@echo "  make pictures         take the screenshots of the README again (PICTURES='--all build/pictures' takes every page)"
+	@echo "  make browser-deps     install Chromium, for the tests in the browser (Debian package; asks for root)"
+	@echo
+	@echo "Faults and attacks"
+	@echo "  make sim              simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
+	@echo "  make mutants          take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
+	@echo "  make mutation         small faults in the code that decides on money, stock and rights: which one does no test notice?"
+	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
+	@echo "  make chaos-shop       shoppers, kills, outages of each service and cluster, a provider that fails; then the auditor (MINUTES=10 SEED=1)"
+	@echo "  make hardships        few descriptors, a full disk, new addresses, a restore: how long until a program takes orders again"
+	@echo "  make deploy-drill     three machines with TLS and access keys: customers buy while a team renews, replaces and loses things"
+	@echo "  make upgrade          a rolling upgrade under load from an earlier commit (FROM=HEAD~1 chooses which)"
+	@echo "  make redis-libraries  celery, django and others on the Redis gateway, while the leader is killed every 10 s"
+	@echo "  make redis-suite      Redis's own tests and those of fakeredis on the Redis gateway: does one fail that is not known to?"
+	@echo "  make costs            search for the requests that cost a node most time and memory (MINUTES=10 SEED=1)"
+	@echo "  make fuzz             both services from their own OpenAPI documents, as every kind of caller (MINUTES=20 SEED=1)"
+	@echo "  make options          values at the edges for all options of all commands: does one end with a traceback?"
+	@echo "  make security         try the attacks of docs/security.md on three nodes and the services (ATTACK=flood MINUTES=10 SEED=1)"
+	@echo "  make audit            known vulnerabilities of the packages in constraints.txt"
+	@echo
+	@echo "Speed and size"
+	@echo "  make bench            store, services and peers: one report with plots in build/bench (BENCH='report --quick' or 'compare HEAD')"
+	@echo "  make bench-micro      what the hot functions cost, one by one"
+	@echo "  make bench-deps       install those peers: etcd, PostgreSQL, Redis, wrk (Debian packages; asks for root)"
+	@echo "  make watches          10,000 watches on 100 connections under 2,000 writes/s: complete, in order, within bounds"
+	@echo "  make scale            5,000,000 records: memory of a node, rates beside those of 10,000, and how soon a killed node is back"
+	@echo "  make join             a node joins three that hold 1 GB, under half of the load that they take: how long, and who notices"
 
 # Both installations use these commands. $(1) is the extras to install. pip's output is shown only when it fails.
 # PIP_CONSTRAINT, unlike -c, also holds inside pip's build environments; pysyncobj comes as source and is built there.

@@ -35,6 +35,7 @@ from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.model import RevokeCertificates
+from kvstore.system import disk
 from kvstore.system.private import make_private_directories, private
 from kvstore.system.tls import HANDSHAKE_S
 from kvstore.system.x509 import BACKDATED_S, OWN_CA, purpose_of
@@ -165,7 +166,7 @@ def _write(directory: Path, name: str, issued: Issued) -> None:
             file.write(data)
             os.fchmod(file.fileno(), mode)
             file.flush()
-            os.fsync(file.fileno())
+            disk.sync(file.fileno())
         new.replace(path)
 
 

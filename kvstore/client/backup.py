@@ -26,6 +26,7 @@ from kvstore.protocol.model import (
     Record,
 )
 from kvstore.protocol.packing import HEADER_BYTES
+from kvstore.system import disk
 from kvstore.system.encryption import encrypting
 from kvstore.system.env import SystemClock, SystemFiles
 from kvstore.system.installed import version
@@ -112,7 +113,7 @@ async def back_up_to(
         with encrypting(opened, recipients) if recipients else nullcontext(opened) as stream:
             made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened))
         opened.flush()
-        await asyncio.to_thread(os.fsync, opened.fileno())  # for a large file, the disk may take seconds
+        await asyncio.to_thread(disk.sync, opened.fileno())  # for a large file, the disk may take seconds
     _sync_directory_of(place)
     return made
 
@@ -126,7 +127,7 @@ def _syncing(file: BinaryIO) -> InThread:
         work(records)
         size_bytes = os.fstat(file.fileno()).st_size
         if abs(size_bytes - synced_bytes) >= _SYNC_BYTES:  # it shrinks if the backup starts again
-            os.fsync(file.fileno())
+            disk.sync(file.fileno())
             synced_bytes = size_bytes
 
     return lambda work, records: asyncio.to_thread(write, work, records)
@@ -139,7 +140,7 @@ async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, rec
         made = await back_up(client, cast(BinaryIO, _ForwardOnly(clear)), version(), progress)
     stream.flush()
     if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
-        await asyncio.to_thread(os.fsync, stream.fileno())
+        await asyncio.to_thread(disk.sync, stream.fileno())
     return made
 
 

@@ -13,6 +13,7 @@ import secrets
 import shlex
 from pathlib import Path
 
+from kvstore.system import disk
 from kvstore.system.private import make_private_directories, private
 
 # An id has 32 characters. More is not read, so a wrong path to a large file does no harm.
@@ -74,12 +75,8 @@ class ClusterFile:
             with open(draft, "x", opener=private) as file:
                 file.write(f"{cluster_id}\n")
                 file.flush()
-                os.fsync(file.fileno())
+                disk.sync(file.fileno())
             os.replace(draft, self._path)
         finally:
             draft.unlink(missing_ok=True)
-        handle = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(handle)
-        finally:
-            os.close(handle)
+        disk.sync_directory(str(folder))

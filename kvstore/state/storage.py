@@ -41,6 +41,7 @@ from kvstore.state.gaps import Gaps
 from kvstore.state.tombstones import Marks, RecentDeletions
 from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
+from kvstore.system.disk import complete_fsyncs
 from kvstore.system.shortage import errno_in
 from kvstore.work import pace
 
@@ -662,6 +663,7 @@ class RocksStorage:
     def flush(self) -> None:
         try:
             self._db.flush(True)
+            complete_fsyncs(self._path)  # the log that holds the same changes may be deleted next
         except Exception as error:
             raise _failed("flushing", error) from error
 

@@ -15,6 +15,7 @@ import os
 import shutil
 from collections.abc import Callable
 
+from kvstore.system import disk
 from kvstore.system.env import SystemFiles
 from kvstore.system.private import private
 
@@ -69,7 +70,7 @@ def _copy(files: SystemFiles, source: str, path: str, tables_of: Callable[[str],
             with open(f"{source}/{name}", "rb") as table, open(f"{path}/{name}", "xb", opener=private) as copy:
                 shutil.copyfileobj(table, copy)
                 copy.flush()
-                os.fsync(copy.fileno())
+                disk.sync(copy.fileno())
     needed = tables_of(path)
     if not needed <= linked:
         raise Incomplete(", ".join(sorted(needed - linked)))

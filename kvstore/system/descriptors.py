@@ -12,6 +12,8 @@ from typing import NamedTuple
 # More than a node can use: 10,000 clients and some hundred files. Some systems allow a billion. But some programs go
 # through all possible descriptors when they start another program, and with a billion that takes minutes.
 LIMIT_MAX = 16_384
+# macOS says that there is no hard limit, and may still refuse more than this (its OPEN_MAX).
+_MACOS_LIMIT = 10_240
 # For the log and its directory, the loop, the listeners, seven peers, and 64 connections that are not known yet.
 _RESERVE = 96
 
@@ -33,7 +35,10 @@ def raise_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except ValueError:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, _MACOS_LIMIT)), hard))
 
 
 def current_limit() -> int:

@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, StartupError
+from kvstore.system import disk
 from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares_of
 from kvstore.system.dialling import Dialler
 from kvstore.system.private import make_private_directories
@@ -107,7 +108,7 @@ class File(Protocol):
         """
 
     def sync(self) -> None:
-        """Make everything that was written durable (fdatasync). May be called from a thread."""
+        """Make everything that was written durable (`disk.sync_data`). May be called from a thread."""
 
     def truncate(self, size_bytes: int) -> None: ...
 
@@ -409,13 +410,13 @@ class SystemFile:
             written += more
 
     def sync(self) -> None:
-        os.fdatasync(self._fd)
+        disk.sync_data(self._fd)
 
     def truncate(self, size_bytes: int) -> None:
         os.ftruncate(self._fd, size_bytes)
 
     def allocate(self, size_bytes: int) -> None:
-        os.posix_fallocate(self._fd, 0, size_bytes)
+        disk.allocate(self._fd, size_bytes)
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
@@ -450,7 +451,7 @@ class SystemFiles:
             view = memoryview(data)
             while view:
                 view = view[os.write(fd, view) :]
-            os.fsync(fd)
+            disk.sync(fd)
         finally:
             os.close(fd)
         os.replace(temporary, path)
@@ -492,11 +493,7 @@ class SystemFiles:
         return os.path.getsize(path)
 
     def sync_dir(self, path: str) -> None:
-        fd = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        disk.sync_directory(path)
 
     def lock(self, path: str) -> Callable[[], None] | None:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

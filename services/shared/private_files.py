@@ -14,6 +14,8 @@ NAME:SECRET, which `?secret_file=` in a URL takes.
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
 import secrets
 import shlex
@@ -52,11 +54,27 @@ def new_file(path: Path) -> BinaryIO:
     return cast(BinaryIO, open(path, "xb", buffering=0, opener=private))
 
 
+def sync_file(handle: int) -> None:
+    """Make an open file survive a power failure. Raises OSError.
+
+    On macOS, `fsync` leaves the data in the cache of the drive, and `F_FULLFSYNC` does not.
+    """
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(handle, full_sync)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):  # a network share
+                raise
+        else:
+            return
+    os.fsync(handle)
+
+
 def sync_directory(directory: Path) -> None:
     """Sync a directory, so that a new file in it still exists after a power failure. Raises OSError."""
     handle = os.open(directory, os.O_RDONLY)
     try:
-        os.fsync(handle)
+        sync_file(handle)
     finally:
         os.close(handle)
 
@@ -153,7 +171,7 @@ def _make_secret(path: Path, before: str) -> None:
     try:
         with new_file(draft) as file:
             file.write(f"{before}{secrets.token_urlsafe(24)}\n".encode())
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         with suppress(FileExistsError):
             os.link(draft, path)  # unlike a rename, it never replaces a file
     finally:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from pathlib import Path
 from typing import Final
@@ -27,7 +26,7 @@ import structlog
 from msgspec import Struct
 
 import kvstore
-from services.shared.private_files import make_private_directory, private
+from services.shared.private_files import make_private_directory, private, sync_file
 from services.shared.problems import Problem
 from services.shared.store.ids import Id
 from services.shared.store.leases import forget_lost
@@ -136,4 +135,4 @@ class ErasedList:
             # An interrupted write may have left a line without an end.
             file.write(b"".join(b"\n" + msgspec.json.encode(_Line(user_id)) for user_id in user_ids) + b"\n")
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())

@@ -24,7 +24,7 @@ KVSTORE = {
     "work": set(),
     "system": {"protocol"},
     "redis": {"protocol", "work"},
-    "state": LOWEST | {"system.checkpoint", "system.compactor", "system.shortage", "redis"},
+    "state": LOWEST | {"system.checkpoint", "system.compactor", "system.disk", "system.shortage", "redis"},
     "raft": LOWEST | OUTSIDE,
     "server": LOWEST | OUTSIDE | {"system.pauses", "state", "raft", "redis"},
     "client": LOWEST | {"system"},

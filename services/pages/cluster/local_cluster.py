@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
@@ -153,11 +155,15 @@ class LocalCluster:
 
 
 def _runs_kvstore(pid: int | None) -> bool:
-    """Return whether this process is kvstore by its command line. It reads /proc, so the demo needs Linux."""
+    """Return whether this process is kvstore by its command line."""
     if pid is None:
         return False
     try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        if sys.platform == "linux":  # a small Linux has no `ps`, and macOS has no /proc
+            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        else:
+            command = ["/bin/ps", "-ww", "-o", "args=", "-p", str(pid)]
+            words = subprocess.run(command, capture_output=True, check=False).stdout.split()  # noqa: S603
     except OSError:
         return False
     # The command is `kvstore serve` or `python -m kvstore… serve`. Later words are arguments, and do not count.

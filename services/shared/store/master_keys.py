@@ -15,14 +15,13 @@ function, as `module:function`, that returns your `MasterKey`. It is asked once 
 from __future__ import annotations
 
 import hashlib
-import os
 import pkgutil
 import secrets
 from pathlib import Path
 from typing import Final, Protocol, cast
 
 import kvstore
-from services.shared.private_files import new_file, secret, secret_file, sync_directory, variable
+from services.shared.private_files import new_file, secret, secret_file, sync_directory, sync_file, variable
 from services.shared.store.owners import Service
 from services.shared.store.sealing import DataKey, Unreadable
 
@@ -94,7 +93,7 @@ def add_master_key(service: Service) -> Path | None:
     draft = path.with_name(f".{path.name}.new")
     with new_file(draft) as file:
         file.write(f"{secrets.token_urlsafe(32)}\n{old}\n".encode())
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     draft.rename(path)
     sync_directory(path.parent)
     return path

@@ -33,6 +33,8 @@ from services.shared.web.slow_clients import SlowClients
 # More clients than one Python process can serve. Some systems allow a billion descriptors, which would slow down every
 # `fork`.
 DESCRIPTORS_MAX: Final = 16_384
+# macOS says that there is no hard limit, and may still refuse more than this (its OPEN_MAX).
+_MACOS_DESCRIPTORS: Final = 10_240
 # The service keeps one descriptor in four: for the store, the payment provider, mails, logs, and Python's own files.
 _OWN_SHARE: Final = 4
 # Browsers open a connection in advance, and use it within seconds. Later requests have the time of an idle connection.
@@ -50,8 +52,13 @@ _NEEDS_TLS: Final = (
     b"this port speaks https\n"
 )
 
-# Seconds, seconds, probes, milliseconds. Only Linux has all of them.
-_KEEP_ALIVE: Final = (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3), ("TCP_USER_TIMEOUT", 30_000))
+_KEEP_ALIVE: Final = (
+    ("TCP_KEEPIDLE", 15),  # seconds
+    ("TCP_KEEPALIVE", 15),  # the same on macOS
+    ("TCP_KEEPINTVL", 5),  # seconds
+    ("TCP_KEEPCNT", 3),  # probes
+    ("TCP_USER_TIMEOUT", 30_000),  # milliseconds; only Linux has it
+)
 
 
 def raise_descriptor_limit() -> None:
@@ -60,7 +67,10 @@ def raise_descriptor_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except ValueError:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, _MACOS_DESCRIPTORS)), hard))
 
 
 def connections_max() -> int:

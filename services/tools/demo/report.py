@@ -55,9 +55,9 @@ class Report:
         """Print a line without markup, so that people can copy it."""
         self._console.print(text, markup=False, highlight=False)
 
-    def waiting(self, what: str, why: str) -> None:
+    def waiting(self, what: str) -> None:
         """Print what the demo is waiting for."""
-        text = textwrap.shorten(f"{what}: {why}", _WAITING_CHARACTERS_MAX, placeholder=" …")
+        text = textwrap.shorten(f"waiting for {what}", _WAITING_CHARACTERS_MAX, placeholder=" …")
         self._console.print(f"  [dim]… {escape(text)}[/]")
 
     @contextmanager

@@ -52,7 +52,9 @@ _RETRY_AFTER_S: Final = (0.02, 0.02)  # short, because the demo measures how soo
 # Each run has its own network addresses. Otherwise, if the services trust proxies on this machine, the limit for
 # registrations would stop the demo after some runs.
 _ADDRESSES: Final = 50_000
-_TELL_EVERY_S: Final = 2.0  # how often the demo prints what it is waiting for
+_TELL_AFTER_S: Final = 2.0  # then the demo prints what it is waiting for
+# A healthy wait is shorter than this. Its reasons, such as a refused connection, would only look like errors.
+_EXPLAIN_EVERY_S: Final = 30.0
 
 _PRODUCTS: Final = 96  # four pages of the shop
 
@@ -118,10 +120,12 @@ async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, p
     async def find() -> tuple[LocalStore, LocalStore]:
         return dev_store(data_dir), dev_store(data_dir, of_users=True)
 
-    first, of_users = await _until(report, "the store is still starting", find, _READY_WITHIN_S)
+    first, of_users = await _until(report, "the store", find, _READY_WITHIN_S)
     async with kvstore.connect(first.url(ADMIN)) as store, aiohttp.ClientSession() as session:
         scenario = _Scenario(report, session, LocalCluster(store, data_dir), first, of_users)
         await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
+        if pages_url:
+            report.say(f"\n[bold]The pages are open:  {escape(pages_url)}[/]    The demo now fills the shop.\n")
         return await scenario.run(users_url, orders_url, psp_url, bool(pages_url))
 
 
@@ -149,20 +153,17 @@ class _Scenario:
         programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES}}
         programs.setdefault(self._of_users, set()).update(PROGRAMS[Service.USERS])
         with report.step("wait for the store") as step:
-            cluster = await _until(report, "the store is still starting", self._cluster.ready, _READY_WITHIN_S)
+            cluster = await _until(report, "the store", self._cluster.ready, _READY_WITHIN_S)
             step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"
             step.detail += "; the user service has a cluster of its own" if len(programs) > 1 else ""
-            keys = [
-                await _until(report, "the store is still starting", partial(_has_keys, one), _READY_WITHIN_S)
-                for one in programs
-            ]
+            keys = [await _until(report, "the store", partial(_has_keys, one), _READY_WITHIN_S) for one in programs]
         if all(keys):
             with report.step("give each program an access key") as step:
                 for one, names in programs.items():
                     await _run("access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN))
                 step.detail = "each can only use the records of its own service"
         with report.step("wait for the services"):
-            await _until(report, "not ready", lambda: self._ready(*urls), _READY_WITHIN_S)
+            await _until(report, "the services", lambda: self._ready(*urls), _READY_WITHIN_S)
 
     def _urls(self, orders_key: str, users_key: str) -> dict[str, str]:
         """Return the variables that name both stores, with these access keys."""
@@ -233,7 +234,7 @@ class _Scenario:
             killed = await self._cluster.kill_leader()
             killed_at = time.perf_counter()
             statistics.killed = killed.name
-            step.detail = f"{killed.name}, process {killed.pid}, with SIGKILL"
+            step.detail = f"{killed.name}, process {killed.pid}, on purpose, with SIGKILL"
 
         async def since(action: Awaitable[T]) -> tuple[T, float]:
             return await action, (time.perf_counter() - killed_at) * 1000
@@ -255,7 +256,7 @@ class _Scenario:
         )
         statistics.new_leader = (await self._cluster.leader()).name
         back, applied = await _until(
-            report, f"{killed.name} is not back", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
+            report, f"{killed.name} to start again", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
         )
         statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
         report.add(
@@ -285,6 +286,7 @@ class _Scenario:
             programs = programs.relative_to(folder)
         curl = r"curl -s -w '\n'"
         signed_in = f'{curl} -H "Authorization: Bearer $TOKEN"'
+        new_key = "python3 -c 'import uuid; print(uuid.uuid4())'"
         who = msgspec.json.encode({"email": email, "password": password}).decode()
         statistics.commands = [
             f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={shlex.quote(self._of_orders.url(EXAMPLES))}",
@@ -294,7 +296,7 @@ class _Scenario:
             f"TOKEN=$(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{who}' | "
             "python3 -c 'import json, sys; print(json.load(sys.stdin)[\"access_token\"])')",
             f"{signed_in} {orders_url}/order/{order_id}",
-            f'{signed_in} {orders_url}/v1/orders -H "Idempotency-Key: $(date +%s%N)" '
+            f'{signed_in} {orders_url}/v1/orders -H "Idempotency-Key: $({new_key})" '
             f'-H \'Content-Type: application/json\' -d \'{{"lines": [{{"sku": "{SKU}", "quantity": 1}}]}}\'',
             f"{programs}/python -m services create-staff --email you@example.com",
         ]
@@ -316,19 +318,23 @@ class _Scenario:
 
 
 async def _until(report: Report, what: str, attempt: Callable[[], Awaitable[T]], within_s: float) -> T:
-    """Call `attempt` until it does not raise, and return its result. After `within_s`, raise `DemoFailed` with the
-    last reason."""
-    started = told = time.monotonic()
+    """Wait for `what`: call `attempt` until it does not raise, and return its result. After `within_s`, raise
+    `DemoFailed` with the last reason."""
+    started = explained = time.monotonic()
+    has_told = False
     while True:
         try:
             return await attempt()
         except (DemoFailed, kvstore.KvError) as error:
             now = time.monotonic()
             if now - started > within_s:
-                raise DemoFailed(f"{what} after {within_s:g} s: {error}") from None
-            if now - told > _TELL_EVERY_S:
-                told = now
-                report.waiting(what, str(error))
+                raise DemoFailed(f"waited {within_s:g} s for {what}: {error}") from None
+            if now - explained > _EXPLAIN_EVERY_S:
+                explained = now
+                report.waiting(f"{what}: {error}")
+            elif not has_told and now - started > _TELL_AFTER_S:
+                has_told = True
+                report.waiting(what)
         await asyncio.sleep(_POLL_S)
 
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from services.shared.private_files import make_private_directory, sync_directory
+from services.shared.private_files import make_private_directory, sync_directory, sync_file
 
 FILE_NAME: Final = "journal.jsonl"
 # These errors may pass by themselves. They do not mean that the disk is broken.
@@ -115,7 +115,7 @@ class Journal:
         rest = memoryview(data)
         while rest:
             rest = rest[os.write(self._file, rest) :]
-        os.fdatasync(self._file)
+        sync_file(self._file)
         self._durable_bytes += len(data)
 
     def _read(self, path: Path, replay: Callable[[bytes], None]) -> None:
@@ -127,7 +127,7 @@ class Journal:
             for number, line in enumerate(lines, 1):
                 if not line.endswith(b"\n"):  # only the last line can be incomplete
                     os.ftruncate(self._file, self._durable_bytes)
-                    os.fsync(self._file)
+                    sync_file(self._file)
                     return
                 record = line[9:-1]
                 if line != _line(record):

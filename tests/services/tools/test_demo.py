@@ -119,8 +119,9 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
         assert order["id"] != placed["id"]
 
 
-async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
-    """Each service has its own store. The second time, each process needs an access key, as with `make run`."""
+async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each service has its own store. The second time, each process needs an access key, as with `make run`. Then the
+    processes also see only what macOS has, if this machine has `ps` as macOS does."""
     base_port = free_base_port()
     (orders_port,) = free_ports(1)
     data, killed = tmp_path / "data", []
@@ -128,6 +129,8 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path) -> None:
         directory.mkdir()
     users_port = next(port for port in iter(free_base_port, None) if port != base_port)
     for has_keys in (False, True):
+        if has_keys and Path("/bin/ps").exists():
+            monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/fakes/macos"), prepend=":")
         # Before the demo has created the keys in the store, no service is ready.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (
