@@ -33,6 +33,7 @@ from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.pool import Route
 from kvstore.client.session import WriteCall
+from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.tls import ClientTls
 from kvstore.client.transaction import Transaction
 from kvstore.client.url import Credentials
@@ -70,8 +71,10 @@ from kvstore.protocol.model import (
     ListLeases,
     ListRevoked,
     Member,
+    NodeReport,
     NodeStatus,
     Operation,
+    PrefixSize,
     Put,
     PutResult,
     Range,
@@ -737,6 +740,60 @@ class Client:
         """
         return await self._status(address, digest, timeout)
 
+    async def report(self, address: str = "", *, timeout: float | None = None) -> NodeReport:
+        """Return what one node has measured and seen: its statistics, its last events, and its slowest requests.
+
+            print((await kv.report()).statistics["disk_free_bytes"])
+
+        `address` is that of `status`. Every access key may ask, and gets only what it may see.
+        """
+        result = await self._read(model.Report(), codec.ReadLevel.LOCAL, 0, timeout, Route.ANY, address)
+        return expect(result, NodeReport)
+
+    async def sizes(
+        self, prefix: Key = b"", *, records_max: int = RECORDS_MAX, timeout: float | None = None
+    ) -> tuple[PrefixSize, ...]:
+        """Return the 100 largest groups of records below a prefix, the largest first. A last item, with `prefix`
+        itself, has all other records.
+
+            for group in await kv.sizes():
+                print(group.prefix, group.records, group.size_bytes)
+
+        A group ends with the next `/` or `:` of its keys, or with the next part of a tuple. The count stops after about
+        `records_max` records, or earlier if they are large. Groups that it has not finished are not `complete`. It
+        reads many pages, each as it is then, and `timeout` is for each of them.
+
+        Raises `Refused` with the code `access_denied` if the client may not read all records with this prefix.
+        """
+
+        async def read(request: model.CountSizes) -> model.SizesPage:
+            result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            return expect(result, model.SizesPage)
+
+        if records_max < 1:
+            raise ValueError(f"records_max must be at least 1, not {records_max}")
+        return await count_sizes(read, key_bytes(prefix, "prefix"), records_max)
+
+    async def note_backup(
+        self, revision: int, age_s: float = 0.0, following: bool = False, *, timeout: float | None = None
+    ) -> None:
+        """Tell the cluster that a backup of `revision` is complete and on its disk. `backup` does this by itself.
+
+        The backup has the store as it was `age_s` seconds ago. `following` is true for a follower of backups. The nodes
+        export the age of the newest backup. A note takes no revision, and needs the right to read all records.
+
+        Raises `Unavailable` with the code `upgrade_pending` while the cluster has a member that cannot keep notes.
+        """
+        expect(await self._write(model.NoteBackup(revision, round(age_s * 1000), following), timeout), DoneResult)
+
+    async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None:
+        """Raise the alarm `backup_failed`. It lasts until a later backup is noted, and at least for an hour.
+
+        `problem` tells the operator what has happened. It is cut after 500 characters. See also `note_backup`.
+        """
+        problem = problem.encode(errors="replace").decode()[: model.BACKUP_PROBLEM_LENGTH_MAX] or "a backup has failed"
+        expect(await self._write(model.NoteBackup(0, 0, False, problem), timeout), DoneResult)
+
     async def member_add(
         self,
         name: str,
@@ -954,7 +1011,7 @@ class Client:
         state = self._loop_state()
         loop = state.loop
         # Taken now: answers that come while this read waits must not make it wait for more.
-        is_of_now = level == codec.ReadLevel.LOCAL and type(request) is not model.Export
+        is_of_now = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
         least = max(self._revision, revision) if is_of_now else 0
         deadline = loop.time() + self._timeout(timeout)
         call = ReadCall(state.dispatcher, loop, deadline, body, level, least, route, address)

@@ -49,6 +49,7 @@ Value = bytes | str
 
 _BYTES, _TEXT, _INTEGER = b"\xf9", b"\xfa", b"\xfb"
 _ZERO = 0x80
+_END_OF_PART, _SEPARATOR = re.compile(b"\0"), re.compile(b"[/:]")
 POSITION_FORMAT = b"%019d-%04d"
 POSITION_PATTERN = re.compile(rb"([0-9]{19})-([0-9]{4})")
 _LITERAL_STARTS = ("(", 'b"', "b'")
@@ -98,6 +99,17 @@ def key_parts(key: bytes) -> tuple[KeyPart, ...]:
     if parts is None:
         raise ValueError(f"the key {show_key(key)} is not a tuple")
     return parts
+
+
+def part_end(key: bytes, at: int) -> int | None:
+    """Return where the part of a key ends that begins at the offset `at`, or None if it has no end. This is a part of a
+    tuple, or text up to and with the next `/` or `:`."""
+    tag = key[at : at + 1]
+    if tag == _INTEGER:
+        end = at + 2 + abs(key[at + 1] - _ZERO) if at + 1 < len(key) else None
+        return end if end is not None and end <= len(key) else None
+    found = (_END_OF_PART if tag in (_TEXT, _BYTES) else _SEPARATOR).search(key, at)
+    return None if found is None else found.end()
 
 
 def show_key(key: bytes) -> str:

@@ -65,6 +65,8 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         _check_access(request)
     elif isinstance(request, model.RevokeCertificates):
         _check_revocation(request)
+    elif isinstance(request, model.NoteBackup):
+        _check_note(request)
 
 
 def request_too_large(size_bytes: int) -> Refused:
@@ -94,6 +96,11 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         if not 0 < request.limit_bytes <= model.DIGEST_BYTES_MAX:
             raise Refused(f"a page of a digest has 1 to {model.DIGEST_BYTES_MAX} bytes", code="invalid_request")
         return
+    if isinstance(request, model.CountSizes):
+        _check_range(request.start, request.end, ())
+        if not 0 <= request.prefix_bytes <= len(request.start):
+            raise Refused("the prefix of a count must be a part of its first key", code="invalid_request")
+        return
     if isinstance(request, model.Export):
         if min(request.export, request.page, request.limit) < 0 or request.limit > model.EXPORT_RECORDS_MAX:
             raise Refused(
@@ -103,7 +110,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         if request.page and not request.export:
             raise Refused("an export begins with its page 0", code="invalid_request")
         return
-    if isinstance(request, (model.ListAccess, model.ListRevoked)):
+    if isinstance(request, (model.ListAccess, model.ListRevoked, model.Report)):
         return
     check_mutation(request, size_bytes)
     if isinstance(request, Txn) and not is_read_only(request):
@@ -192,6 +199,13 @@ def _check_revocation(request: model.RevokeCertificates) -> None:
         raise Refused(f"the name in a certificate is printable, and has 1 to {model.REVOKED_NAME_BYTES_MAX} bytes")
     if not 0 <= request.before_s < _YEAR_10000_S:
         raise Refused(f"{request.before_s} is not a time in seconds since 1970")
+
+
+def _check_note(note: model.NoteBackup) -> None:
+    if not (0 <= note.revision <= model.INT64_MAX and 0 <= note.age_ms <= model.INT64_MAX):
+        raise Refused("the revision and the age of a backup are numbers from 0 to 2^63 - 1")
+    if len(note.problem) > model.BACKUP_PROBLEM_LENGTH_MAX:
+        raise Refused(f"the problem of a backup has at most {model.BACKUP_PROBLEM_LENGTH_MAX} characters")
 
 
 def _check_commands(request: RunCommands) -> None:

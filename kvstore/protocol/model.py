@@ -82,6 +82,7 @@ ACCESS_PREFIX_BYTES_MAX = 256
 # Names whose certificates are revoked. All of them fit into one result. X.509 allows 64 characters in a common name.
 REVOKED_NAMES_MAX = 10_000
 REVOKED_NAME_BYTES_MAX = 64
+BACKUP_PROBLEM_LENGTH_MAX = 500  # a few sentences
 # Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
 BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all answers must fit into a frame
@@ -576,6 +577,33 @@ class Export(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     limit: int = 0
 
 
+class Report(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=61):
+    """Read the `NodeReport` of the node that is asked."""
+
+
+class CountSizes(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=62):
+    """Count the first page of the records of `[start, end)`, in groups. All keys of the range have the same first
+    `prefix_bytes` bytes. The group of a key is its next part after these (`keys.part_end`), if it goes on behind it."""
+
+    start: bytes
+    end: bytes
+    prefix_bytes: int
+
+
+class NoteBackup(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=63):
+    """Note that a backup is on its disk, or that it has failed with `problem`. This takes no revision.
+
+    The backup has the store at `revision`, as it was `age_ms` ago. With `following`, it is that of a follower of
+    backups. The leader sets `clock_ms` to its own time since 1970.
+    """
+
+    revision: int
+    age_ms: int
+    following: bool
+    problem: str = ""
+    clock_ms: int = 0
+
+
 class WatchedKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A key of a database that must not have changed since `revision`.
 
@@ -613,7 +641,9 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     blocks: tuple[Block, ...]
 
 
-Read = Union[Range, Txn, DescribeLease, ListLeases, Digest, Export, ListAccess, ListRevoked, RunCommands]
+Read = Union[
+    Range, Txn, DescribeLease, ListLeases, Digest, Export, ListAccess, ListRevoked, Report, CountSizes, RunCommands
+]
 """A request that changes nothing. A `Txn` is one only if all its operations are ranges, and `RunCommands` only if none
 of the commands writes."""
 
@@ -636,6 +666,7 @@ Mutation = Union[
     AddSecret,
     EndSecret,
     RevokeCertificates,
+    NoteBackup,
     RunCommands,
 ]
 """A request that may stand in a log entry. A `Range` is there if its transaction also writes, or if a client asks for a
@@ -796,6 +827,77 @@ class CommandsResult(Struct, array_like=True, forbid_unknown_fields=True, frozen
     answers: tuple[bytes, ...]
 
 
+class NodeEvent(Struct, array_like=True, frozen=True, gc=False):
+    """A line of a node's log, such as `leads` or `snapshot sent`. `at_ms` is by the node's clock, since 1970. `level`
+    is `info`, `warning` or `error`."""
+
+    at_ms: int
+    level: str
+    event: str
+    detail: str
+
+
+class SlowRequest(Struct, array_like=True, frozen=True, gc=False):
+    """A request that took `seconds` in a node, and ended at `at_ms` since 1970.
+
+    - `kind`: the name of the request, such as `Put` or `Txn`. `size_bytes` is its encoded size.
+    - `key`: its first key, cut after 256 bytes. Empty if it has none, or if you may not read it.
+    - `access_key`: the name of its sender. Empty for the node itself, and in a cluster without access keys.
+    - `together`: how many requests shared this time, with this one. Any of them may be the cause.
+    """
+
+    at_ms: int
+    seconds: float
+    kind: str
+    key: bytes
+    size_bytes: int
+    access_key: str
+    together: int
+
+
+class NodeReport(Struct, array_like=True, frozen=True, tag=61):
+    """The answer to Report: what one node has measured and seen. Newer nodes may add fields at the end.
+
+    - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
+    - `statistics`: numbers by name, such as `disk_free_bytes` or `backup_age_seconds`. An unknown one is left out.
+    - `is_admin`: whether the client has an admin key. Without one, `events` is empty, and `slowest` has only the
+      requests of the client's own access key.
+    - `events`: the last 200 since the node's start, the oldest first.
+    - `slowest`: at most 50 requests of the last hour, the slowest first.
+    - `backup_problem`: the reason of the alarm `backup_failed`, for a client that may read all records.
+    - `readable`: the prefixes that the client may read.
+    """
+
+    name: str
+    clock_ms: int
+    statistics: dict[str, float]
+    is_admin: bool
+    events: tuple[NodeEvent, ...]
+    slowest: tuple[SlowRequest, ...]
+    backup_problem: str
+    readable: tuple[bytes, ...]
+
+
+class SizesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=62):
+    """The answer to CountSizes. `groups` has for each group the number of its records, and the bytes of their keys and
+    values. Records without a group count under `b""`. `next_key` is the first key that was not counted, and
+    `next_group` is its group. `next_key` is empty at the end of the range."""
+
+    groups: dict[bytes, list[int]]
+    next_key: bytes = b""
+    next_group: bytes = b""
+
+
+class PrefixSize(Struct, frozen=True, gc=False):
+    """How many `records` have this `prefix`, and the size of their keys and values. If the count is not `complete`,
+    the true numbers may be larger."""
+
+    prefix: bytes
+    records: int
+    size_bytes: int
+    complete: bool
+
+
 class ErrorResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=127):
     """A refusal, as a result. The request changed nothing. `operation` is the same as in `errors.KvError`."""
 
@@ -817,6 +919,8 @@ Result = Union[
     ExportPage,
     AccessList,
     RevokedList,
+    NodeReport,
+    SizesPage,
     CommandsResult,
     ErrorResult,
 ]
@@ -871,7 +975,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `leader`: empty if the node knows no leader.
     - `version`: that of the node's program. `cluster_version` is a number of its own (`versions.py`).
     - `alarms`: has "quota" while the store is as large as its quota allows. A leader has "follower_too_slow:NAME" or
-      "snapshot_failed:NAME" for a member that cannot catch up.
+      "snapshot_failed:NAME" for a member that cannot catch up. "backup_failed" says that a backup has failed, and
+      "backup_late" that the follower of backups has saved nothing new for two minutes.
     - `behind`: says in words how the node lags behind its leader. Empty if it is up to date, as far as it knows.
     - `size_bytes`: the size of all records and of the history that is kept.
     - `node_id`: the id of the node's log, the same as `Member.node_id`.

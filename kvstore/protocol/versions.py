@@ -15,6 +15,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 7 | each access key has a share of sessions, answers and leases; all work counts; only admins choose Redis's root |
 | | certificates can be revoked; a lease is renewed only with the right to write its records |
 | 8 | the right to append only; the operation `Append`; a recovery skips revisions and ids of leases |
+| 9 | the cluster knows the time of its last backup |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -28,17 +29,19 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 8
+VERSION = 9
 OLDEST = 6
 UNAGREED = 1
 WITH_SHARES = 7
 WITH_WORK = 7
 WITH_REVOCATION = 7
 WITH_APPEND = 8
+WITH_BACKUP_NOTES = 9
 _SINCE: dict[type, int] = {
     model.RevokeCertificates: WITH_REVOCATION,
     model.SetAppendAccess: WITH_APPEND,
     model.Append: WITH_APPEND,
+    model.NoteBackup: WITH_BACKUP_NOTES,
 }
 NEWEST_NEED = max(_SINCE.values())
 """No request needs a newer version than this one."""

@@ -109,6 +109,7 @@ class RaftNode:
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
         self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
         self.apply_times, self.sync_times = Meter(), Meter()
+        self._installed_count = 0
         self._members = Configuration()
         self._members_stale = False
         self._sole_voter = False
@@ -275,6 +276,10 @@ class RaftNode:
         if refused is not None and (refused.name, refused.node_id) == (name, node_id):
             return self._roster.version_of(name, node_id) or refused.version
         return self._roster.version_of(name, node_id)
+
+    def snapshot_statistics(self) -> dict[str, int]:
+        """Return numbers for operators, by name."""
+        return self._snapshots.statistics() | {"snapshots_installed_total": self._installed_count}
 
     def status(self) -> RaftStatus:
         engine, wal = self._engine, self._wal
@@ -753,6 +758,7 @@ class RaftNode:
                 self._fail(InternalError(f"the snapshot from {peer} cannot be opened: {error!r}", code="state_damaged"))
                 finish(self._failure)
                 return
+            self._installed_count += 1
             self._reads.fail_all()
             self._outbox.drop()
             self._build_engine()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 
 from kvstore.protocol.errors import Unavailable
 from kvstore.raft.log.wal import SEGMENT_BYTES
@@ -52,7 +53,8 @@ def check_room(files: Files, data_dir: str, room_bytes: int = ROOM_BYTES) -> Non
         stack.callback(files.remove, path)
         stack.callback(probe.close)
         if room_bytes:
-            files.check_space(path, room_bytes)
+            if files.space(path)[0] < room_bytes:
+                raise OSError(errno.ENOSPC, "No space left on device", path)
             probe.allocate(room_bytes)
         for _ in range(SPARE_DESCRIPTORS):
             stack.callback(files.open(path).close)

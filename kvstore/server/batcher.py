@@ -21,6 +21,7 @@ for each entry. The batcher does not check requests (the node has done it), and 
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
@@ -32,6 +33,7 @@ from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.log_clock import LogClock
 from kvstore.server.replies import Reply, not_leading, shutting_down
+from kvstore.server.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
@@ -47,8 +49,8 @@ ENTRY_OPERATIONS_MAX = 512
 # One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
 IN_FLIGHT_MAX = 4
 # A write waits for all entries before it, and four of the most costly ones take longer than a client waits. So after an
-# entry has taken `_SLOW_S`, each key but those of admins has only one entry under way, for `_CAREFUL_S`.
-_SLOW_S, _CAREFUL_S = 1.0, 30.0
+# entry has taken `_COSTLY_S`, each key but those of admins has only one entry under way, for `_CAREFUL_S`.
+_COSTLY_S, _CAREFUL_S = 1.0, 30.0
 # The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
 _ITEM_OVERHEAD_BYTES = 32
 
@@ -80,9 +82,10 @@ def operations_in(request: model.Mutation) -> int:
 class _Entry:
     """Requests that travel together, and the clients that wait for them."""
 
-    __slots__ = ("items", "operations", "size_bytes", "waiters")
+    __slots__ = ("began", "items", "operations", "size_bytes", "waiters")
 
-    def __init__(self) -> None:
+    def __init__(self, began: float) -> None:
+        self.began = began
         self.items: list[codec.RawBatchItem | codec.RawActorItem] = []
         self.waiters: list[tuple[int, Reply]] = []
         self.size_bytes = self.operations = 0
@@ -98,6 +101,7 @@ class Batcher:
         log_clock: LogClock,
         failure: Callable[[int, KvError], codec.Failure],
         on_pressure: Callable[[bool], None],
+        slow: SlowRequests,
     ) -> None:
         """`failure(id, error)` makes the answer for an error. It adds the leader's address if that helps."""
         self._env = env
@@ -105,6 +109,7 @@ class Batcher:
         self._log_clock = log_clock
         self._failure = failure
         self._on_pressure = on_pressure
+        self._slow = slow
         self._lines: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
         self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
         self._under_way: Counter[int] = Counter()  # entries by caller
@@ -149,12 +154,12 @@ class Batcher:
             return
         line = self._lines.get(caller)
         if line is None:
-            line = self._lines[caller] = deque([_Entry()])
+            line = self._lines[caller] = deque([_Entry(self._env.clock.monotonic())])
         entry = line[-1]
         if entry.items and (
             entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
         ):
-            line.append(entry := _Entry())
+            line.append(entry := _Entry(self._env.clock.monotonic()))
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
         if actor:
             entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
@@ -221,13 +226,14 @@ class Batcher:
         if len(self._first_in) > 2 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
             self._first_in.clear()
         self._first_in[callers[0]] = self.proposed_entries
-        entry, taken = _Entry(), list[int]()
+        entry, taken = _Entry(math.inf), list[int]()
         for caller in callers:
             line = self._lines[caller]
             part = line[0]
             size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
             if taken and (size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX):
                 continue
+            entry.began = min(entry.began, part.began)
             entry.items += part.items
             entry.waiters += part.waiters
             entry.size_bytes, entry.operations = size_bytes, operations
@@ -240,7 +246,6 @@ class Batcher:
 
     def _propose(self, entry: _Entry, callers: list[int]) -> None:
         payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version)
-        entry.items = []
         self._in_flight += 1
         for caller in callers:
             self._under_way[caller] += 1
@@ -257,8 +262,10 @@ class Batcher:
                     del self._under_way[caller]
             now = self._env.clock.monotonic()
             self.commit_times.observe(now - proposed_at)
-            if error is None and now - proposed_at >= _SLOW_S:
+            if error is None and now - proposed_at >= _COSTLY_S:
                 self._careful_until = now + _CAREFUL_S
+            if now - entry.began >= SLOW_S:
+                self._slow.wrote(now - entry.began, entry.items)
             self._schedule()
             if error is not None:
                 for request_id, reply in waiters:

@@ -12,6 +12,7 @@ from kvstore.protocol import model
 from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
 from kvstore.server.native import NativeStats
 from kvstore.server.quota import QUOTA
+from kvstore.state.backup_notes import BACKUP_FAILED, BACKUP_LATE
 from kvstore.system.meters import BOUNDS_S, Meter
 from kvstore.system.pauses import LoopPauses
 
@@ -38,11 +39,36 @@ class Observed(Protocol):
 
     def state(self) -> dict[str, int | str]: ...
 
+    def statistics(self) -> dict[str, float]: ...
+
     def certificate_left_s(self) -> float | None: ...
 
     def listener_stats(self) -> NativeStats | None: ...
 
 
+_ALARMS = (QUOTA, TOO_SLOW, SNAPSHOT_FAILED, BACKUP_FAILED, BACKUP_LATE)
+STATISTICS = {
+    "disk_free_bytes": "Free space on the file system of the data directory.",
+    "disk_total_bytes": "Size of the file system of the data directory.",
+    "memory_bytes": "Resident memory of the process. Only on Linux.",
+    "quota_bytes": "The quota of this node, or 0 if it has none.",
+    "rocksdb_files": "Table files of the state.",
+    "rocksdb_files_bytes": "Size of the table files, with old ones that a backup still reads.",
+    "rocksdb_level0_files": "Flushed files that wait for a compaction. From 20 on, writes are slowed down.",
+    "rocksdb_memtables_bytes": "Memory for changes that are not flushed yet.",
+    "rocksdb_cache_bytes": "Memory of the block cache.",
+    "rocksdb_pending_compaction_bytes": "Bytes that compactions still have to rewrite, by RocksDB's estimate.",
+    "rocksdb_writes_slowed": "1 while RocksDB slows down or stops writes, because compactions lag.",
+    "snapshots_sent_total": "Snapshots that this node sent, and that a peer installed.",
+    "snapshots_failed_total": "Snapshots that this node could not take or send.",
+    "snapshots_installed_total": "Snapshots that this node installed.",
+    "snapshots_sending": "Peers that get a snapshot from this node now.",
+    "snapshot_received_bytes": "Arrived bytes of the snapshot that this node gets now.",
+    "snapshot_receiving_bytes": "Size of the snapshot that this node gets now.",
+    "backup_age_seconds": "Age of the state in the newest backup. Missing if the cluster has none.",
+    "backup_follower_age_seconds": "The same for `kvstore backup --follow` alone. Missing if that never ran.",
+    "backup_revision": "Revision of the newest backup.",
+}
 _TIMES = {
     "commit": "From the proposal of a log entry on this leader to its answers.",
     "fsync": "Time of a sync of the log.",
@@ -105,9 +131,11 @@ class NodeCollector:
         yield _labelled("kvstore_size_bytes", "Size of the records, and of the kept history.", ("of",), sizes)
         raised = {alarm.partition(":")[0] for alarm in status.alarms}
         yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",),
-                        [((alarm,), alarm in raised) for alarm in (QUOTA, TOO_SLOW, SNAPSHOT_FAILED)])  # fmt: skip
+                        [((alarm,), alarm in raised) for alarm in _ALARMS])  # fmt: skip
         for name in ("sessions", "leases", "compacted_revision"):
             yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
+        for name, number in node.statistics().items():
+            yield (_counter if name.endswith("_total") else _gauge)(f"kvstore_{name}", STATISTICS[name], number)
         left_s = node.certificate_left_s()
         if left_s is not None:
             yield _gauge(

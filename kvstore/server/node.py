@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, cast
 
 import msgspec
@@ -46,6 +47,7 @@ from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.admission import Admission, ended
 from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.certificate import NodeCertificate
+from kvstore.server.events import RecentEvents
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
 from kvstore.server.long_reads import Job
@@ -57,9 +59,11 @@ from kvstore.server.recovery import Recovery
 from kvstore.server.relay import Relay
 from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.screening import Screening
+from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.watch import WatchHub
 from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY, Access
+from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.system.certificates import CertificateFiles
@@ -115,6 +119,11 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     admin_key: model.SetAccess | None = None
 
 
+# A client cannot put these into the log, or not as it has sent them.
+_NOT_AS_SENT = frozenset(
+    {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions, model.NoteBackup}
+)
+
 RaftFactory = Callable[[ServerOptions, Environment, str, Log], RaftNode]
 
 
@@ -125,7 +134,8 @@ class ServerNode:
         """`open_raft(options, env, data_dir, log)` builds consensus. `assembly.build_node` passes the real one."""
         self.options = options
         self._env = env
-        self._log = log
+        self._log = RecentEvents(log, env.clock)
+        self._slow = SlowRequests(env.clock, lambda: self.machine.access)
         self._open_raft = open_raft
         self._running = False  # true while requests are taken
         self._started = self._stopped = False
@@ -148,7 +158,7 @@ class ServerNode:
         self.leader_changes = 0
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.on_recovered: Callable[[], None] = lambda: None
-        self._recovery = Recovery(env, log, self._look_for_room, self._reopen, self._gave_up)
+        self._recovery = Recovery(env, self._log, self._look_for_room, self._reopen, self._gave_up)
         self._lost: KvError | None = None  # the reason if log and state could not be opened anew
 
     # --- start and stop -----------------------------------------------------------------------------------------------
@@ -327,7 +337,7 @@ class ServerNode:
     def status(self, *, digest: bool = False) -> model.NodeStatus:
         """Return the status of this node. With `digest` it hashes the whole state, and may pause."""
         raft, machine = self._raft, self.machine
-        status = raft.status()
+        status, now_ms = raft.status(), self._env.clock.wall_ms()
         return model.NodeStatus(
             name=self.options.name,
             cluster_id=self.options.cluster_id,
@@ -345,13 +355,13 @@ class ServerNode:
             storage_error=status.storage_error,
             version=self.options.version,
             digest=machine.digest() if digest else "",
-            alarms=(QUOTA, *status.alarms) if self._quota.exceeded else status.alarms,
+            alarms=(QUOTA,) * self._quota.exceeded + status.alarms + machine.backups.alarms(now_ms),
             size_bytes=machine.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,
             tls="off" if self._env.tls is None else "optional" if self._env.tls.accepts_plain else "required",
             relays=self._relay.is_ready,
-            clock_ms=self._env.clock.wall_ms(),
+            clock_ms=now_ms,
             ancestors=self.options.ancestors,
             behind=status.behind,
         )
@@ -391,10 +401,8 @@ class ServerNode:
         try:
             mutation = codec.decode_mutation(frame.request)
             limits.check_mutation(mutation, len(frame.request))
-            if isinstance(
-                mutation, (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions)
-            ):
-                raise Refused("only the leader itself may propose this")
+            if type(mutation) in _NOT_AS_SENT:
+                frame = self._with_own_time(frame, mutation)
             if self._quota.exceeded:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
@@ -412,6 +420,13 @@ class ServerNode:
             self._batcher.submit(frame, reply, actor, ADMINS, operations_in(mutation))
         else:
             self._screening.submit(frame, mutation, reply, actor)
+
+    def _with_own_time(self, frame: codec.Write, mutation: model.Mutation) -> codec.Write:
+        """Return the note of a backup with this node's time. Raises `Refused` for other requests."""
+        if not isinstance(mutation, model.NoteBackup):
+            raise Refused("only the leader itself may propose this")
+        note = msgspec.structs.replace(mutation, clock_ms=self._env.clock.wall_ms())
+        return msgspec.structs.replace(frame, request=msgspec.Raw(codec.encode_request(note)))
 
     def _read(self, frame: codec.Read, reply: Reply, connection: ClientConnection | None) -> None:
         try:
@@ -512,6 +527,44 @@ class ServerNode:
         return self.machine.applied_term != self._raft.term
 
     # --- numbers for metrics (metrics.Observed) -----------------------------------------------------------------------
+
+    def statistics(self) -> dict[str, float]:
+        """Return the numbers of `metrics.STATISTICS`. An unknown number is left out."""
+        found: dict[str, float] = {"quota_bytes": self.options.quota_bytes, **self._raft.snapshot_statistics()}
+        found |= self.machine.backups.statistics(self._env.clock.wall_ms())
+        if (memory_bytes := self._env.resident_bytes()) is not None:
+            found["memory_bytes"] = memory_bytes
+        # A node whose disk has failed must still tell the rest. Its status has the error.
+        with suppress(OSError):
+            found["disk_free_bytes"], found["disk_total_bytes"] = self._env.files.space(self.options.data_dir)
+        with suppress(OSError):
+            found |= self.machine.storage_statistics()
+        return found
+
+    def _report(self, actor: int) -> model.NodeReport:
+        """Return the report for a client whose access key is valid. Events name addresses, files and access keys."""
+        machine, now_ms, state = self.machine, self._env.clock.wall_ms(), self.state()
+        rights = machine.access.rights(actor)
+        assert rights is not None, "the read was refused before"
+        found = self.statistics() | {"watches": self._watches.count}
+        found |= {name: int(state[name]) for name in ("records_bytes", "history_bytes", "sessions", "leases")}
+        for name, meter in (("commit", self._batcher.commit_times), ("fsync", self._raft.sync_times)):
+            found |= {f"{name}s_total": sum(meter.counts), f"{name}_seconds_total": meter.total_s}
+        if (stats := self.listener_stats()) is not None:
+            found["connections"] = stats.connections
+            for kind in ("read", "write"):
+                found[f"{kind}s_total"] = sum(count for of, _, count in stats.answered if of == kind)
+        tells_problem = rights.reads.hold(b"", b"") and BACKUP_FAILED in machine.backups.alarms(now_ms)
+        return model.NodeReport(
+            name=self.options.name,
+            clock_ms=now_ms,
+            statistics=found,
+            is_admin=rights.is_admin,
+            events=tuple(self._log.events) if rights.is_admin else (),
+            slowest=self._slow.seen_by(actor),
+            backup_problem=machine.backups.problem if tells_problem else "",
+            readable=rights.reads.prefixes,
+        )
 
     def queues(self) -> dict[str, int]:
         """The length of each queue."""
@@ -639,9 +692,11 @@ class ServerNode:
     def _assemble(self) -> None:
         env, raft = self._env, self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
-        self._batcher = Batcher(env, raft, self._log_clock, self._failure, self._pressed)
+        self._batcher = Batcher(env, raft, self._log_clock, self._failure, self._pressed, self._slow)
         self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
-        self._reads = Reads(env, raft, lambda: self.machine, self._failure, self._log_clock.now_ms)
+        self._reads = Reads(
+            env, raft, lambda: self.machine, self._failure, self._log_clock.now_ms, self._report, self._slow
+        )
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
         self._relay = Relay(env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure)
         first_key = self.options.admin_key

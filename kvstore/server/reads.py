@@ -34,6 +34,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.server.exports import Exports
 from kvstore.server.long_reads import Job, LongReads
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.server.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, Usage
 from kvstore.state.access import NOBODY
 from kvstore.state.machine import Machine
@@ -54,7 +55,9 @@ SLICE_BYTES = 4 * 1024 * 1024
 # A count scans many records but returns little.
 SLICE_S = 0.005
 # These reads return one page, and have nothing else to do.
-_SHORT = frozenset({model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export})
+_SHORT = frozenset(
+    {model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export, model.Report}
+)
 # The rest of a frame is for the id.
 _ANSWER_BYTES_MAX = codec.FRAME_BYTES_MAX - 32
 
@@ -85,8 +88,12 @@ class Reads:
         machine: Callable[[], Machine],
         failure: Callable[[int, KvError], codec.Failure],
         log_time_ms: Callable[[], int],
+        report: Callable[[int], model.NodeReport],
+        slow: SlowRequests,
     ) -> None:
-        """`log_time_ms` returns what log time would be now."""
+        """`log_time_ms` returns what log time would be now. `report(actor)` returns the node's report for a client."""
+        self._report = report
+        self._slow = slow
         self._env = env
         self._log_time_ms = log_time_ms
         self._raft = raft
@@ -164,10 +171,12 @@ class Reads:
         reads, self._collecting = self._collecting, []
         self._rounds += 1
         self._under_way += len(reads)
+        began = self._env.clock.monotonic()
 
         def passed(error: KvError | None) -> None:
             self._rounds -= 1
             self._under_way -= len(reads)
+            self._note_if_slow(reads[0], began, len(reads))
             if self._collecting and not self._round_due:
                 self._round_due = True
                 self._env.scheduler.call_soon(self._round)
@@ -232,20 +241,29 @@ class Reads:
         if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
             return self._answer(read)
         self._usage.add(read.caller)
-        job = Job(partial(self._run_long, read), partial(self._fail_long, read), caller=read.caller)
+        began = self._env.clock.monotonic()
+        job = Job(partial(self._run_long, read, began), partial(self._fail_long, read, began), caller=read.caller)
         self.long.run(read.connection, job)
         return 0
 
-    def _run_long(self, read: Waiting) -> None:
+    def _run_long(self, read: Waiting, began: float) -> None:
         if read.connection is not None and read.connection.congested:
             read.connection.postpone(partial(self._answer_late, read))
         else:
             self._answer(read)
+            self._note_if_slow(read, began)
         self._usage.add(read.caller, -1)
 
-    def _fail_long(self, read: Waiting, error: KvError) -> None:
+    def _fail_long(self, read: Waiting, began: float, error: KvError) -> None:
+        self._note_if_slow(read, began)
         self._usage.add(read.caller, -1)
         read.reply(refusal(read.id, error) if isinstance(error, Refused) else self._failure(read.id, error))
+
+    def _note_if_slow(self, read: Waiting, began: float, together: int = 1) -> None:
+        seconds = self._env.clock.monotonic() - began
+        if seconds >= SLOW_S:
+            actor = NOBODY if read.connection is None else read.connection.actor
+            self._slow.read(seconds, read.request, actor, together)
 
     def _answer(self, read: Waiting) -> int:
         """Answer one read. Returns the size of its result."""
@@ -263,6 +281,8 @@ class Reads:
                 result = self._machine().run_commands(request, actor, self._log_time_ms())
             elif type(request) is model.DescribeLease:
                 result = self._machine().read(request, self._log_time_ms())
+            elif type(request) is model.Report:
+                result = codec.encode_result(self._report(actor))
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.caller)
             else:

@@ -55,6 +55,7 @@ M_FORMAT = META + b"format"
 M_POSITION = META + b"position"
 M_MEMBERS = META + b"members"
 M_EPOCHS = META + b"epochs"
+M_BACKUPS = META + b"backups"  # `backup_notes.py`
 M_ACCESS = META + b"access"  # the highest number that an access key or secret ever had
 
 HEADER_BYTES, pack_header, unpack_header = packing.HEADER_BYTES, packing.pack_header, packing.unpack_header

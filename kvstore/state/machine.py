@@ -58,6 +58,7 @@ from kvstore.protocol.model import (
 from kvstore.redis.database import MESSAGES
 from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
+from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
@@ -69,6 +70,7 @@ from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import named_keys
 from kvstore.state.rights import Rights, could_forge
 from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
+from kvstore.state.sizes import count_page
 from kvstore.state.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import SENT_BACK
 from kvstore.work import Slices, TooMuchWork, pace, paced
@@ -118,10 +120,12 @@ class Machine:
 
     __slots__ = (
         "_access",
+        "_backups",
         "_exports",
         "_feed",
         "_leases",
         "_members",
+        "_next_backups",
         "_open_storage",
         "_position",
         "_readers",
@@ -158,6 +162,7 @@ class Machine:
             sessions = Sessions.load(storage, position.outcomes_from)
             leases = Leases.load(storage)
             access = Access.load(storage)
+            backups = BackupNotes.load(storage)
         except (msgspec.DecodeError, ValueError, KeyError) as error:
             storage.close()
             raise StartupError(f"the state in {path} is damaged: {error}", code="state_damaged") from error
@@ -171,6 +176,7 @@ class Machine:
         self._sessions = sessions
         self._leases = leases
         self._access = access
+        self._backups = self._next_backups = backups  # the second has the notes of the entry that is being applied
         self._records = Records(storage, position, epochs, self._retention)
         storage.reclaim(self.size_bytes)
         self._feed = Feed(storage, self._records)
@@ -228,6 +234,10 @@ class Machine:
     def access(self) -> Access:
         """All access keys."""
         return self._access
+
+    @property
+    def backups(self) -> BackupNotes:
+        return self._backups
 
     @property
     def size_bytes(self) -> int:
@@ -352,6 +362,8 @@ class Machine:
             if view.access.may_end_rights_of(self._access):
                 # Flush soon. Otherwise a restarted node would grant these rights again until it hears from a leader.
                 self._unflushed_requests += FLUSH_REQUESTS
+        if self._next_backups is not self._backups:
+            batch.put(layout.M_BACKUPS, layout.encode(self._next_backups))
         position = Position(
             FORMAT,
             index,
@@ -381,6 +393,7 @@ class Machine:
         self._position = position
         self._version = view.version
         self._access = view.access
+        self._backups = self._next_backups
         if members is not None:
             self._members = members
 
@@ -404,6 +417,12 @@ class Machine:
             return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
         if isinstance(request, Compact):
             return _compact(view, request.revision)
+        if isinstance(request, model.NoteBackup):
+            if request.revision > view.revision:
+                message = f"this backup is of another cluster: revision {request.revision} is in the future here"
+                return txn.refused(Refused(message, code="revision_in_future"))
+            self._next_backups = self._next_backups.after(request)
+            return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.SkipRevisions):
             view.revision = view.compacted_revision = view.revision + model.RESTORED_AHEAD
             return codec.encode_result(DoneResult(view.revision))
@@ -530,6 +549,8 @@ class Machine:
             return codec.encode_result(self._access.listed(request.after))
         elif isinstance(request, model.ListRevoked):
             return codec.encode_result(model.RevokedList(dict(sorted(self._access.revoked.items()))))
+        elif isinstance(request, model.CountSizes):
+            return codec.encode_result(count_page(self._read_view(), request))
         elif isinstance(request, model.Digest):
             return txn.read_digest(self._read_view(), request)
         elif not is_read_only(request):  # type: ignore[arg-type]
@@ -652,6 +673,8 @@ class Machine:
             state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
         if self._access.revoked:
             state.update(layout.encode(sorted(self._access.revoked.items())))
+        if self._backups != BackupNotes():
+            state.update(layout.encode(self._backups))
         for key, packed in self._records.scan(b"", b""):
             state.update(b"%d %d " % (len(key), len(packed)))
             state.update(key)
@@ -675,6 +698,10 @@ class Machine:
 
     def is_compacting(self) -> bool:
         return self._storage.is_compacting()
+
+    def storage_statistics(self) -> dict[str, int]:
+        """Return what `Storage.statistics` returns. Raises `StorageFailed`."""
+        return self._storage.statistics()
 
     def checkpoint(self, path: str) -> Checkpoint:
         """Flush, then write a consistent and durable copy into the new directory `path`. Returns its position.

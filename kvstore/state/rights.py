@@ -8,7 +8,7 @@
 | adds to a number, deletes, or returns the old record | to write and to read: the answer says what was there |
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
 | grants a lease | to write or append anywhere |
-| lists leases, access keys or revoked certificates, or makes a backup | to read all keys |
+| lists leases, access keys or revoked certificates, or makes or notes a backup | to read all keys |
 | runs Redis commands | for each block: to read the keys of its commands, and to write those of commands that write |
 | changes members, access keys or versions, revokes certificates, compacts, or hands over the leadership | admin |
 
@@ -39,6 +39,7 @@ from kvstore.protocol.model import (
     Add,
     Append,
     CloseSession,
+    CountSizes,
     Delete,
     DescribeLease,
     Digest,
@@ -49,9 +50,11 @@ from kvstore.protocol.model import (
     ListAccess,
     ListLeases,
     ListRevoked,
+    NoteBackup,
     OpenSession,
     Put,
     Range,
+    Report,
     RevokeLease,
     RunCommands,
     Txn,
@@ -63,9 +66,9 @@ from kvstore.redis.database import REDIS_ROOT
 from kvstore.work import pace
 
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
-# `commands.py` checks each block of commands by itself.
-_FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands})
-_READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export})
+# `commands.py` checks each block of commands by itself. A report has only what its client may see.
+_FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report})
+_READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export, NoteBackup})
 _DENIED = "access_denied"
 # A longer key is cut in a refusal.
 _SHOWN_BYTES_MAX = 64
@@ -173,7 +176,7 @@ class Rights:
                 self.check_read(request.key, None)  # type: ignore[attr-defined]
         elif kind is Txn:
             self._check_txn(request)  # type: ignore[arg-type]
-        elif isinstance(request, (Range, Digest)):
+        elif isinstance(request, (Range, Digest, CountSizes)):
             self.check_read(request.start, request.end)
         elif isinstance(request, Add):
             self.check_write(request.key, None)

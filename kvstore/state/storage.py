@@ -83,6 +83,9 @@ class Storage(Protocol):
     def is_compacting(self) -> bool:
         """Return whether files are being rewritten in the background. Cheap enough to ask for every write."""
 
+    def statistics(self) -> dict[str, int]:
+        """Return numbers for operators, by name. Reads no file. Raises `StorageFailed`."""
+
     def flush(self) -> None:
         """Make all batches so far durable. Raises `StorageFailed`."""
 
@@ -151,6 +154,16 @@ _WASTE_BYTES_MIN = 16 * 1024 * 1024
 _PACKED_AT_ONCE, _PACKED_BYTES_AT_ONCE = 2048, 1024 * 1024
 # The marks are stored under this prefix. No caller uses such keys.
 _AFTER_ALL_KEYS = b"\xff" * 8
+
+# The names of our statistics, and those of RocksDB's properties.
+_PROPERTIES = {
+    "rocksdb_files_bytes": "total-sst-files-size",
+    "rocksdb_level0_files": "num-files-at-level0",
+    "rocksdb_memtables_bytes": "size-all-mem-tables",
+    "rocksdb_cache_bytes": "block-cache-usage",
+    "rocksdb_pending_compaction_bytes": "estimate-pending-compaction-bytes",
+}
+_LEVELS = 7  # RocksDB's default
 
 Pair = tuple[bytes, bytes]
 
@@ -659,6 +672,18 @@ class RocksStorage:
 
     def is_compacting(self) -> bool:
         return self._compactor.is_running()
+
+    def statistics(self) -> dict[str, int]:
+        def number(name: str) -> int:
+            return int(self._db.property_value(f"rocksdb.{name}"))
+
+        try:
+            return {name: number(asked) for name, asked in _PROPERTIES.items()} | {
+                "rocksdb_files": sum(number(f"num-files-at-level{level}") for level in range(_LEVELS)),
+                "rocksdb_writes_slowed": int(number("actual-delayed-write-rate") + number("is-write-stopped") > 0),
+            }
+        except Exception as error:
+            raise _failed("reading statistics", error) from error
 
     def flush(self) -> None:
         try:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import fcntl
+import mmap
 import os
 import random
 import shutil
@@ -149,8 +150,8 @@ class Files(Protocol):
 
     def exists(self, path: str) -> bool: ...
 
-    def check_space(self, path: str, size_bytes: int) -> None:
-        """Raise OSError (ENOSPC) if the file system of an existing path has less than `size_bytes` free."""
+    def space(self, path: str) -> tuple[int, int]:
+        """Return the free bytes and all bytes of the file system of an existing path."""
 
     def is_dir(self, path: str) -> bool: ...
 
@@ -179,6 +180,7 @@ class Environment(Struct):
 
     - `shares`: how many files and connections each part may have open.
     - `tls`: the node's certificates. None if its connections are not encrypted.
+    - `resident_bytes`: returns the memory that the process uses, or None if the system does not tell.
     """
 
     clock: Clock
@@ -188,6 +190,7 @@ class Environment(Struct):
     files: Files
     shares: Shares = ALL_SHARES
     tls: Tls | None = None
+    resident_bytes: Callable[[], int | None] = lambda: None
 
 
 # --- connections of a node, with TLS if it has certificates -----------------------------------------------------------
@@ -481,10 +484,9 @@ class SystemFiles:
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
 
-    def check_space(self, path: str, size_bytes: int) -> None:
-        system = os.statvfs(path)
-        if system.f_bavail * system.f_frsize < size_bytes:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+    def space(self, path: str) -> tuple[int, int]:
+        usage = shutil.disk_usage(path)
+        return usage.free, usage.total
 
     def is_dir(self, path: str) -> bool:
         return os.path.isdir(path)
@@ -535,6 +537,14 @@ class SystemChance:
         self.getrandbits = self._system.getrandbits
 
 
+def _resident_bytes() -> int | None:
+    try:
+        with open("/proc/self/statm", "rb", buffering=0) as file:  # only Linux has it
+            return int(file.read().split()[1]) * mmap.PAGESIZE
+    except OSError:
+        return None
+
+
 def system_environment(loop: asyncio.AbstractEventLoop) -> Environment:
     """Return the real outside world, on a running loop."""
     return Environment(
@@ -544,4 +554,5 @@ def system_environment(loop: asyncio.AbstractEventLoop) -> Environment:
         TcpNetwork(loop),
         SystemFiles(),
         shares_of(current_limit()),
+        resident_bytes=_resident_bytes,
     )

@@ -254,6 +254,8 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
         * choose.of(1, 4000, int(250_000 * choose.scale) // 9000 + 1),
     ),
     "Digest": lambda choose: model.Digest(*_span(choose), choose.of(1, 2, 3), model.DIGEST_RECORDS_MAX),
+    "CountSizes": lambda choose: model.CountSizes(*_span(choose), 0),
+    "NoteBackup": lambda choose: model.NoteBackup(0, 0, True, choose.of("", "x" * model.BACKUP_PROBLEM_LENGTH_MAX)),
     "Export": lambda choose: model.Export(limit=model.EXPORT_RECORDS_MAX),
     "Compact": lambda choose: model.Compact(choose.of(1, 100)),
     "GrantLease": lambda choose: model.GrantLease(1000),
@@ -272,6 +274,7 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
         for kind in (
             *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
             *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked, model.SkipRevisions),
+            model.Report,
         )
     },
 }

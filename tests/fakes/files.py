@@ -482,9 +482,8 @@ class FaultyFiles:
         names = [name[len(inside) :] for name in (*self._names, *self._directories) if name.startswith(inside)]
         return sorted({name.split("/")[0] for name in names} - {"", "."})
 
-    def check_space(self, path: str, size_bytes: int) -> None:
-        if self.free_bytes < size_bytes:
-            raise OSError(errno.ENOSPC, "No space left on device", path)
+    def space(self, path: str) -> tuple[int, int]:
+        return self.free_bytes, self.free_bytes + self.used_bytes
 
     def exists(self, path: str) -> bool:
         return path in self._names or path in self._directories

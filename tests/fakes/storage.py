@@ -84,6 +84,9 @@ class InMemory:
     def reclaim(self, needed_bytes: int, /) -> None:
         """Do nothing: a deleted key takes no space here."""
 
+    def statistics(self) -> dict[str, int]:
+        return {}
+
     def is_compacting(self) -> bool:
         return False
 

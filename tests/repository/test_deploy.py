@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.cli import main as exit_codes
 from kvstore.protocol.model import NodeStatus, PeerStatus
-from kvstore.server.metrics import registry_of
+from kvstore.server.metrics import STATISTICS, registry_of
 from kvstore.server.native import NativeStats
 from kvstore.system.meters import Meter
 from kvstore.system.pauses import LoopPauses
@@ -361,6 +361,9 @@ class Node:
 
     def state(self) -> dict[str, int]:
         return dict.fromkeys(("records_bytes", "history_bytes", "sessions", "leases", "compacted_revision"), 1)
+
+    def statistics(self) -> dict[str, float]:
+        return dict.fromkeys(STATISTICS, 1)
 
     def certificate_left_s(self) -> float:
         return 1.0

@@ -74,6 +74,7 @@ class Snapshots:
         self._unfinished = 0  # includes cancelled ones whose last read still runs in a thread
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
+        self._sent_count = self._failed_count = 0
         self._receiver = SnapshotReceiver(env, machine, directory, handler, log)
         transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
 
@@ -112,6 +113,17 @@ class Snapshots:
     def receiving_bytes(self) -> tuple[int, int]:
         """(received, total) of the snapshot that is arriving here; zeroes if there is none."""
         return self._receiver.progress
+
+    def statistics(self) -> dict[str, int]:
+        """Return numbers for operators, by name."""
+        received_bytes, total_bytes = self.receiving_bytes
+        return {
+            "snapshots_sent_total": self._sent_count,
+            "snapshots_failed_total": self._failed_count,
+            "snapshots_sending": len(self._recipients),
+            "snapshot_received_bytes": received_bytes,
+            "snapshot_receiving_bytes": total_bytes,
+        }
 
     def cancel(self, peer: str) -> None:
         """Stop sending to a peer, if it is getting a snapshot. Then its `done` is called with the code `closed`."""
@@ -200,9 +212,11 @@ class Snapshots:
         if self._is_stopped:
             return
         if error is not None:
+            self._failed_count += error.code != "closed"
             recipient.done(error, None)
         else:
             assert recipient.copy.offer is not None
+            self._sent_count += 1
             recipient.done(None, recipient.copy.offer.checkpoint)
 
     def _release(self, copy: _Copy, peer: str) -> None:

@@ -13,6 +13,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.log.wal import Wal
 from kvstore.state.access import NODE, Access
+from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import Environment, Files, Network, SystemFiles
 from kvstore.system.meters import Meter
 from tests.fakes.network import VirtualTime
@@ -53,6 +54,7 @@ class FakeMachine:
         self.leases_due = 0  # how many ExpireLeases are still needed
         self.compaction: int | None = None
         self.access = Access({}, NODE)
+        self.backups = BackupNotes()
 
     def apply(self, payload: bytes) -> list[bytes]:
         batch = codec.decode_batch(payload)

@@ -1,0 +1,101 @@
+"""Keeps the slowest requests of the last hour, for `Client.report`. It keeps their first key, and never a value.
+
+The clock is not read for each request, because that would make all of them dearer. These are timed:
+
+- a log entry, from the arrival of its first write to its answers. It shows as the largest write of each client in it;
+- the question to the leader that linearizable reads share. It shows as the first of these reads;
+- each read of a range, and each other read that may be long, from its turn to its answer.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.protocol import codec, model
+from kvstore.state.access import NOBODY, NODE, Access
+from kvstore.system.env import Clock
+
+# A healthy cluster answers in a few milliseconds.
+SLOW_S = 0.01
+# Each minute has places of its own. So a slow minute does not hide the requests of later ones.
+_MINUTES, _PER_MINUTE_MAX = 60, 16
+_SHOWN_MAX = 50
+
+
+class _Kept(NamedTuple):
+    request: model.SlowRequest
+    caller: int
+
+
+class SlowRequests:
+    """Each node has one."""
+
+    def __init__(self, clock: Clock, access: Callable[[], Access]) -> None:
+        self._clock = clock
+        self._access = access
+        self._minutes: deque[tuple[int, list[_Kept]]] = deque(maxlen=_MINUTES)  # each list has the slowest first
+
+    def wrote(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawActorItem]) -> None:
+        """Note a log entry that has taken at least `SLOW_S`."""
+        if not self._has_place(seconds):
+            return
+        by_size = sorted(items, key=lambda item: len(item.request))
+        largest = {item.actor if isinstance(item, codec.RawActorItem) else NOBODY: item.request for item in by_size}
+        for actor, request in largest.items():
+            if self._has_place(seconds):
+                self._keep(seconds, codec.decode_mutation(request), len(request), actor, len(items))
+
+    def read(self, seconds: float, request: model.Read, actor: int, together: int) -> None:
+        """Note a read that has taken at least `SLOW_S`."""
+        if self._has_place(seconds):
+            self._keep(seconds, request, len(codec.encode_request(request)), actor, together)
+
+    def seen_by(self, actor: int) -> tuple[model.SlowRequest, ...]:
+        """Return the slowest requests that a client may see: all with an admin key, otherwise those of its own key."""
+        access, oldest = self._access(), self._minute() - _MINUTES
+        rights, caller = access.rights(actor), access.caller(actor)
+        assert rights is not None, "the read was refused before"
+        recent = (kept for minute, slowest in self._minutes if minute > oldest for kept in slowest)
+        seen = [kept.request for kept in recent if rights.is_admin or kept.caller == caller]
+        seen.sort(key=lambda request: -request.seconds)
+        # Several programs may share a key that only writes. They must not learn each other's keys.
+        return tuple(one if rights.reads.hold(one.key, None) else replace(one, key=b"") for one in seen[:_SHOWN_MAX])
+
+    def _minute(self) -> int:
+        return int(self._clock.monotonic() // 60)
+
+    def _has_place(self, seconds: float) -> bool:
+        minute = self._minute()
+        if not self._minutes or self._minutes[-1][0] != minute:
+            self._minutes.append((minute, []))
+        slowest = self._minutes[-1][1]
+        return len(slowest) < _PER_MINUTE_MAX or seconds > slowest[-1].request.seconds
+
+    def _keep(self, seconds: float, request: object, size_bytes: int, actor: int, together: int) -> None:
+        access = self._access()
+        rights = access.rights(actor)
+        if rights is None:
+            return
+        names = (key.name for key in access.by_name.values() if key.number == rights.number and actor != NODE)
+        key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # so much decides who may read it
+        kind, now_ms = type(request).__name__, self._clock.wall_ms()
+        slow = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), together)
+        slowest = self._minutes[-1][1]
+        slowest.append(_Kept(slow, access.caller(actor)))
+        slowest.sort(key=lambda kept: -kept.request.seconds)
+        del slowest[_PER_MINUTE_MAX:]
+
+
+def _first_key(request: object) -> bytes:
+    match request:
+        case model.Txn(compare, success, failure):
+            return _first_key(next(iter(success or failure or compare), None))
+        case model.Put(key) | model.Add(key) | model.Compare(key) | model.Append(key) | model.RunCommands(key):
+            return key
+        case model.Range(start) | model.Delete(start) | model.Digest(start) | model.CountSizes(start):
+            return start
+    return b""

@@ -1,0 +1,32 @@
+"""Counts one page of records by the next part of their keys. `client/sizes.py` puts the pages together."""
+
+from __future__ import annotations
+
+from kvstore.protocol import model
+from kvstore.protocol.keys import part_end
+from kvstore.state.budget import BYTES_PER_US
+from kvstore.state.layout import HEADER_BYTES
+from kvstore.state.mvcc import Overlay
+from kvstore.work import pace
+
+# With at most this many groups, of at most this many bytes each, a page fits into a result.
+_GROUPS_MAX, _GROUP_BYTES_MAX = 2_000, 256
+
+
+def count_page(view: Overlay, request: model.CountSizes) -> model.SizesPage:
+    """Return the page that begins at `request.start`. It is at most as large as a page of a digest. May pause."""
+    at = request.prefix_bytes
+    groups: dict[bytes, list[int]] = {}
+    read_bytes = 0
+    for records, (key, packed) in enumerate(view.scan(request.start, request.end)):
+        end = part_end(key[: at + _GROUP_BYTES_MAX], at)
+        group = key[at:end] if end is not None and end < len(key) else b""
+        if records >= model.DIGEST_RECORDS_MAX or read_bytes >= model.DIGEST_BYTES_MAX or len(groups) >= _GROUPS_MAX:
+            return model.SizesPage(groups, key, group)
+        size_bytes = len(key) + len(packed) - HEADER_BYTES
+        counts = groups.setdefault(group, [0, 0])
+        counts[0] += 1
+        counts[1] += size_bytes
+        read_bytes += size_bytes
+        pace(3 + size_bytes // BYTES_PER_US)
+    return model.SizesPage(groups)

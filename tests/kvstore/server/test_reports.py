@@ -1,0 +1,153 @@
+"""The reports of nodes: statistics, events, slow requests, sizes by prefix, and the age of the last backup."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from msgspec import Raw
+from prometheus_client.exposition import generate_latest
+
+import kvstore
+from kvstore import PrefixSize
+from kvstore.client import sizes
+from kvstore.protocol import codec, model
+from kvstore.protocol.keys import key_bytes
+from kvstore.raft.birth import founding_id
+from kvstore.server import batcher, reads
+from kvstore.server.assembly import build_node
+from kvstore.server.metrics import STATISTICS, registry_of
+from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.slow_requests import SlowRequests
+from kvstore.state.access import NOBODY, Access
+from kvstore.state.backup_notes import BackupNotes
+from kvstore.system.env import system_environment
+from kvstore.system.pauses import LoopPauses
+from tests.fakes.virtual_time import VirtualTime
+from tests.kvstore.server.fakes import RecordingLog
+
+HOUR_MS = 3600 * 1000
+
+
+@asynccontextmanager
+async def running(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
+    """Run a cluster of one real node. Yields it, and its address."""
+    members = (model.Member("n1", "", "", "", True),)
+    founding = founding_id(["n1"], "token")
+    options = ServerOptions(
+        name="n1", data_dir=str(path / "n1"), founding_id=founding, members=members, client_listen="127.0.0.1:0"
+    )
+    node = build_node(options, system_environment(asyncio.get_running_loop()), RecordingLog())
+    await node.start()
+    assert node.listener is not None
+    try:
+        yield node, node.listener.address
+    finally:
+        await node.stop()
+
+
+async def test_the_age_of_a_backup_outlasts_a_restart_and_takes_no_revision(tmp_path: Path) -> None:
+    async with running(tmp_path) as (node, address), kvstore.connect(address) as kv:
+        revision = (await kv.put("a", "1")).revision
+        assert "backup_age_seconds" not in (await kv.report()).statistics
+        with pytest.raises(kvstore.Refused, match="another cluster"):
+            await kv.note_backup(revision + 1)
+        await kv.note_backup(revision, 600, following=True)
+        await kv.note_backup_failure("the disk is full")
+        digest = node.machine.digest()
+        await kv.note_backup_failure("it has a gap")
+        assert node.machine.digest() != digest
+    async with running(tmp_path) as (node, address), kvstore.connect(address) as kv:
+        status, report = await kv.status(), await kv.report()
+        assert (status.revision, status.alarms) == (revision, ("backup_failed", "backup_late"))
+        assert 600 <= report.statistics["backup_age_seconds"] < 900
+        assert report.backup_problem == "it has a gap"
+        assert 0 < report.statistics["disk_free_bytes"] <= report.statistics["disk_total_bytes"]
+        assert report.statistics["rocksdb_files_bytes"] > 0
+        assert set(STATISTICS) - set(report.statistics) <= {"memory_bytes"}  # only Linux tells it
+        text = generate_latest(registry_of(node, LoopPauses(VirtualTime(), VirtualTime()))).decode()
+        assert 'kvstore_alarm{alarm="backup_late"} 1.0' in text
+        assert "\nkvstore_snapshots_sent_total 0.0" in text
+
+
+def test_the_alarms_of_backups_begin_and_end() -> None:
+    def note(at_ms: int, age_ms: int = 0, following: bool = True, problem: str = "") -> model.NoteBackup:
+        return model.NoteBackup(at_ms - age_ms, age_ms, following, problem, at_ms)
+
+    now = 1000 * HOUR_MS
+    assert BackupNotes().alarms(now) == ()
+    notes = BackupNotes().after(note(now))
+    assert notes.after(note(now + 1, HOUR_MS, following=False)) == notes  # a file with an older state
+    assert notes.after(note(now + HOUR_MS, following=False)).alarms(now + HOUR_MS) == ("backup_late",)
+    assert notes.alarms(2 * now) == ()
+    failed = notes.after(note(now + 1, problem="gap"))
+    assert failed.alarms(2 * now) == ("backup_failed",)
+    assert failed.after(note(now + 2)).alarms(now + 2) == ("backup_failed",)
+    assert failed.after(note(now + 2 * HOUR_MS)).alarms(now + 2 * HOUR_MS) == ()
+    wrong_clock = notes.after(note(2 * now))
+    assert wrong_clock.after(note(now)) == notes
+
+
+async def test_a_client_is_told_only_what_its_key_may_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batcher, "SLOW_S", 0)
+    monkeypatch.setattr(reads, "SLOW_S", 0)
+    async with running(tmp_path) as (_, address):
+        async with kvstore.connect(address) as kv:
+            secret = await kv.access_add("root", admin=True)
+        async with kvstore.connect(f"kvstore://root:{secret}@{address}") as root:
+            secret = await root.access_add("app", read=["app/"], write=["app/", "inbox/"])
+            await root.note_backup_failure("/secret/path is full")
+            await root.put("app/of-root", "value")
+            async with kvstore.connect(f"kvstore://app:{secret}@{address}") as app:
+                await app.put("inbox/1", "value")
+                await app.sizes("app/")
+                report = await app.report()
+                for denied in (app.sizes, lambda: app.note_backup(0), lambda: app.note_backup_failure("lie")):
+                    with pytest.raises(kvstore.Refused, match="may not read"):
+                        await denied()
+            assert (report.is_admin, report.events, report.backup_problem) == (False, (), "")
+            assert report.readable == (b"app/",)
+            seen = {(one.access_key, one.kind, one.key) for one in report.slowest if one.kind != "OpenSession"}
+            assert seen == {("app", "Put", b""), ("app", "CountSizes", b"app/")}
+            report = await root.report()
+            assert {b"inbox/1", b"app/of-root"} <= {one.key for one in report.slowest}
+            assert "leads" in {one.event for one in report.events}
+            assert b"value" not in codec.encode_result(report)
+
+
+def test_slow_requests_are_bounded_and_forgotten_after_an_hour() -> None:
+    time = VirtualTime()
+    slow = SlowRequests(time, lambda: Access({}, 0))
+    puts = [Raw(codec.encode_request(model.Put(key, b""))) for key in (b"small", b"k" * 4000)]
+    for seconds in range(100):
+        slow.wrote(seconds, [codec.RawBatchItem(0, 0, 0, put) for put in puts])
+    seen = [(one.seconds, one.key, one.together) for one in slow.seen_by(NOBODY)]
+    assert seen == [(seconds, b"k" * 256, 2) for seconds in range(99, 83, -1)]
+    time.now_s += 3660
+    assert slow.seen_by(NOBODY) == ()
+
+
+async def test_sizes_are_exact_and_a_huge_group_hides_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model, "DIGEST_RECORDS_MAX", 10)
+    monkeypatch.setattr(sizes, "DIGEST_RECORDS_MAX", 10)
+    groups = {b"a/": 200, b"b:": 13, key_bytes(("t/x",)): 21, key_bytes((-47,)): 2, key_bytes((255,)): 11}
+    keys = [group + key_bytes((number,)) for group, count in groups.items() for number in range(count)]
+    keys += [b"a/", b"alone", b"\xfb", b"\xff"]
+    async with running(tmp_path) as (_, address), kvstore.connect(address) as kv:
+        assert await kv.sizes() == (PrefixSize(b"", 0, 0, True),)
+        await kv.txn(success=[model.Put(key, b"12") for key in keys])
+        found = await kv.sizes()
+        assert {one.prefix: one.records for one in found} == groups | {b"": 4}
+        assert all(one.complete for one in found)
+        assert sum(one.size_bytes for one in found) == sum(len(key) + 2 for key in keys)
+
+        huge, *others = await kv.sizes(records_max=150)
+        assert (huge.prefix, huge.complete, others) == (b"a/", False, list(found[1:]))
+        assert not (await kv.sizes(records_max=1))[-1].complete
+        assert [(one.prefix, one.records) for one in await kv.sizes(("t/x",))] == [(key_bytes(("t/x",)), 21)]
+
+        monkeypatch.setattr(sizes, "_SHOWN_MAX", 1)
+        assert [one.records for one in await kv.sizes()] == [200, len(keys) - 200]
