@@ -20,6 +20,7 @@ NAVIGATION = {
         "docs/guide": "Guide",
         "examples/README": "Examples",
         "docs/redis": "Redis programs",
+        "docs/protocol": "Other languages",
         "docs/consistency": "How fresh a read is",
         "docs/deploy": "Deploy",
         "docs/operations": "Operations",

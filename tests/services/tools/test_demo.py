@@ -87,7 +87,7 @@ async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, objec
     return statistics
 
 
-async def everything_printed_works(statistics: dict[str, object], users_store: str, path: Path) -> None:
+async def everything_printed_works(statistics: dict[str, object], users_store: str) -> None:
     """The printed addresses answer, and the printed lines work in a shell outside the virtual environment."""
     addresses, commands = statistics["addresses"], statistics["commands"]
     assert isinstance(addresses, list)
@@ -100,7 +100,7 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
     email = f"{secrets.token_hex(8)}@example.com"
     create_staff = f"{create_staff.replace('you@example.com', email)} --endpoints '{users_store}'"
     # Otherwise the command would expect the cluster of an earlier `make run` in this checkout.
-    create_staff = f"KVSTORE_CLUSTER_FILE={path / email} {create_staff}"
+    create_staff = f"KVSTORE_CLUSTER_FILE=none {create_staff}"
     script = "\n".join([*others, create_staff]).replace("curl -s", "curl -sSf")
     shell = await asyncio.create_subprocess_exec(
         "sh", "-e", "-c", script,
@@ -175,7 +175,7 @@ async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path, monkeypatc
             steps = statistics["steps"]
             assert isinstance(steps, list)
             assert len(steps) == 22 + has_keys
-            await everything_printed_works(statistics, second.url("users"), tmp_path)
+            await everything_printed_works(statistics, second.url("users"))
             for process in (worker, orders, psp, users):
                 assert await process.stop() == 0
     assert all(killed)

@@ -1,0 +1,100 @@
+"""A client that needs only `msgpack` and a socket: a model for other languages. docs/protocol.md explains it.
+
+python examples/tiny_client.py 127.0.0.1:7421,127.0.0.1:7422    # with an access key, add its name and its secret
+"""
+
+import socket
+import sys
+import time
+from typing import Any
+
+import msgpack
+
+HELLO, WRITE, READ, HELLO_AS, WELCOME, ANSWER, FAILURE = 1, 2, 3, 12, 1, 2, 3  # the tags of frames
+PUT, RANGE, ADD, TXN, OPEN_SESSION, ERROR_RESULT = 1, 3, 4, 5, 16, 127  # the tags of requests, and of a refusal
+TRY_AGAIN = {"not_leader", "no_leader", "unavailable", "overloaded", "shutting_down", "storage_failed", "timeout"}
+TRY_AGAIN |= {"closed", "upgrade_pending", "session_full", "outcome_unknown"}
+NOT_FINAL = {"session_expired", "stale_sequence", "unauthenticated", "access_denied", "quota_exceeded"}
+
+
+class Error(Exception):
+    """The arguments are a code and a message. Only after "outcome_unknown" may a write have taken effect."""
+
+
+class Client:
+    """Sends one request at a time, and repeats it for up to `timeout_s`. A write takes effect at most once."""
+
+    def __init__(self, endpoints: str, name: str = "", secret: str = "") -> None:
+        self.addresses, self.key, self.timeout_s = endpoints.split(","), [name, secret] if name else [], 10.0
+        self.socket: Any = None
+        self.cluster_id, self.session, self.seq = "", 0, 0
+
+    def get(self, key: bytes) -> bytes | None:
+        records = self.call([READ, 1, 0, 0, [RANGE, key]])[2]
+        return records[0][1] if records else None
+
+    def put(self, key: bytes, value: bytes) -> int:
+        return int(self.write([PUT, key, value])[1])  # the revision
+
+    def txn(self, compare: list[Any], success: list[Any]) -> bool:
+        return bool(self.write([TXN, compare, success, []])[2])  # whether the compares held
+
+    def write(self, request: list[Any], may_reopen: bool = True) -> Any:
+        self.session = self.session or self.call([WRITE, 1, 0, 0, 0, [OPEN_SESSION]])[1]
+        self.seq += 1  # all attempts carry this number, so the store applies only one of them
+        try:
+            return self.call([WRITE, 1, self.session, self.seq, self.seq, request], changes=True)
+        except Error as error:
+            if error.args[0] != "session_expired" or not may_reopen:
+                raise
+        self.session = self.seq = 0  # the session was idle for too long, and no attempt has taken effect
+        return self.write(request, may_reopen=False)
+
+    def call(self, frame: list[Any], changes: bool = False) -> Any:
+        deadline, in_doubt = time.monotonic() + self.timeout_s, False
+        while True:
+            is_sent = False
+            try:
+                if is_sent := bool(self.socket) or (answer := self.connect())[0] == WELCOME:
+                    answer = self.exchange(frame)
+            except OSError as error:
+                answer = [FAILURE, 0, "closed", str(error), ""]  # id 0: the connection has ended
+            if answer[0] == ANSWER and answer[2][0] != ERROR_RESULT:
+                return answer[2]
+            code, message, leader = (*answer[2][1:3], "") if answer[0] == ANSWER else answer[2:5]
+            if answer[0] == ANSWER and code not in TRY_AGAIN | NOT_FINAL:
+                raise Error(code, message)
+            in_doubt |= changes and (code == "outcome_unknown" or (is_sent and answer[1] == 0))
+            self.close()
+            if code not in TRY_AGAIN or time.monotonic() > deadline:
+                raise Error("outcome_unknown" if in_doubt else code, message)
+            first = leader or self.addresses[1 % len(self.addresses)]
+            self.addresses = list(dict.fromkeys([first, *self.addresses[1:], self.addresses[0]]))
+            time.sleep(0.05)
+
+    def connect(self) -> Any:
+        host, _, port = self.addresses[0].rpartition(":")
+        self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout=2.0)
+        answer = self.exchange([HELLO_AS if self.key else HELLO, 1, 1, self.cluster_id, *self.key])
+        self.cluster_id = answer[3] if answer[0] == WELCOME else self.cluster_id  # a session is for one cluster
+        return answer
+
+    def exchange(self, frame: list[Any]) -> Any:
+        self.socket.sendall(len(body := msgpack.packb(frame)).to_bytes(4, "big") + body)
+        with self.socket.makefile("rb") as stream:  # only one answer is under way, so this reads no other
+            size = int.from_bytes(head := stream.read(4), "big")
+            if len(head) < 4 or len(body := stream.read(size)) < size:
+                raise ConnectionError("the node has closed the connection")
+        return msgpack.unpackb(body)
+
+    def close(self) -> None:
+        if self.socket:
+            self.socket.close()
+        self.socket = None
+
+
+if __name__ == "__main__":
+    kv = Client(*sys.argv[1:4])
+    kv.put(b"my/cups", b"3")
+    kv.txn([], [[ADD, b"my/cups", -1, 0], [PUT, b"my/order/1", b"a cup"]])  # both or neither; never below 0
+    print(kv.get(b"my/cups"))

@@ -1,0 +1,82 @@
+"""The client that needs only msgpack and a socket."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from examples import tiny_client
+from examples.tiny_client import ADD, ANSWER, PUT, TXN, Client, Error
+from kvstore.protocol.errors import CODES
+from tests.cluster.harness import ClusterProcesses
+from tests.imports import imports
+from tests.kvstore.server.test_access import ALL, SECRET, served
+from tests.patience import PATIENCE_S
+
+PATH = Path(tiny_client.__file__)
+CLOSE_SESSION = [17]
+
+
+class Unlucky(Client):
+    """Loses the answer to its next transaction that takes effect, and then calls `meanwhile`."""
+
+    meanwhile: Any = None
+
+    def exchange(self, frame: list[Any]) -> Any:
+        answer = super().exchange(frame)
+        if self.meanwhile and answer[0] == ANSWER and answer[2][0] == TXN:  # a result has the tag of its request
+            meanwhile, self.meanwhile = self.meanwhile, None
+            meanwhile()
+            raise TimeoutError("the answer is lost")
+        return answer
+
+
+def test_it_is_short_and_stands_alone() -> None:
+    assert len(PATH.read_text().splitlines()) <= 100
+    assert {name.partition(".")[0] for name in imports(PATH)} == {"msgpack", "socket", "sys", "time", "typing"}
+    assert tiny_client.TRY_AGAIN | tiny_client.NOT_FINAL <= CODES
+
+
+async def test_a_write_counts_once_although_its_answer_is_lost_and_the_leader_dies(tmp_path: Path) -> None:
+    def use(cluster: ClusterProcesses, follower: str) -> None:
+        with closing(Unlucky(follower)) as kv:
+            kv.timeout_s = PATIENCE_S
+            assert kv.put(b"cups", b"3") == 1  # the follower has named the leader
+            (leader,) = (node.name for node in cluster.nodes.values() if node.client_address == kv.addresses[0])
+            kv.meanwhile = lambda: cluster.kill(leader)
+            assert kv.txn([], [[ADD, b"cups", -1, 0]])
+            assert not cluster.nodes[leader].running
+            assert (kv.get(b"cups"), kv.get(b"plates")) == (b"2", None)
+
+    async with ClusterProcesses(tmp_path) as cluster:
+        leader = await cluster.leader()
+        follower = next(node.client_address for node in cluster.nodes.values() if node.name != leader)
+        await asyncio.to_thread(use, cluster, follower)
+
+
+async def test_refusals_access_keys_and_the_end_of_a_session(tmp_path: Path) -> None:
+    def use(address: str) -> None:
+        with closing(Client(address, "ops", "x" * 32)) as stranger, pytest.raises(Error, match="unauthenticated"):
+            stranger.get(b"my/cups")
+        with closing(Unlucky(address, "ops", SECRET)) as kv:
+            kv.timeout_s = PATIENCE_S
+            with pytest.raises(Error, match="out_of_range"):
+                kv.txn([], [[PUT, b"order", b""], [ADD, b"my/cups", -3, 0]])
+            assert not kv.txn([[b"my/cups", 2, 0, 0]], [[PUT, b"order", b""]])
+            assert kv.get(b"order") is None
+            kv.write(CLOSE_SESSION)
+            kv.meanwhile = lambda: kv.write(CLOSE_SESSION)
+            with pytest.raises(Error, match="outcome_unknown"):  # it opens a new session, but not after the doubt
+                kv.txn([], [[ADD, b"my/cups", 10]])
+            assert kv.get(b"my/cups") == b"12"
+
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        arguments = (sys.executable, PATH, cluster.address, "ops", SECRET)
+        process = await asyncio.create_subprocess_exec(*arguments, stdout=asyncio.subprocess.PIPE)
+        assert (await process.communicate())[0] == b"b'2'\n"
+        await asyncio.to_thread(use, cluster.address)
