@@ -59,12 +59,14 @@ class Partition:
 
     watching: asyncio.Task[None]
 
-    def __init__(self, prefix: bytes, fence: Compare) -> None:
+    def __init__(self, prefix: bytes, fence: Compare, now_ms: int) -> None:
         self.prefix = prefix
         self.fence = fence
         self.is_open = True  # new jobs may start
         self.cursors: dict[bytes, bytes] = {}  # by kind. Empty until the watch stands
         self.watched_to = 0  # the watch brings all records from this revision on
+        self.unwatched_since_ms: int | None = now_ms  # None while the watch stands
+        self.unread_since_ms: int | None = None  # None unless the last read has failed
         self.read_ms = 0
         self.ahead_ms = _AHEAD_MAX_MS
         self.names: dict[bytes, _Name] = {}
@@ -104,13 +106,17 @@ class Dispatcher:
 
     @property
     def oldest_due_ms(self) -> int | None:
-        """Since when the oldest running job is due. A backlog is read from its oldest job on."""
-        names = (name for partition in self.partitions.values() for name in partition.names.values())
-        return min((name.run.job.due_since_ms for name in names), default=None)
+        """Since when the oldest running job is due. A backlog is read from its oldest job on. If a partition cannot be
+        watched or read, a job may have been due there since that began."""
+        partitions = self.partitions.values()
+        due = [name.run.job.due_since_ms for partition in partitions for name in partition.names.values()]
+        unseen = [ms for one in partitions for ms in (one.unwatched_since_ms, one.unread_since_ms) if ms is not None]
+        return min(due + unseen, default=None)
 
     def open(self, number: int, fence: Compare) -> None:
         """Begin to do the jobs of a partition."""
-        partition = self.partitions[number] = Partition(self._queue.partition_prefixes[number], fence)
+        queue = self._queue
+        partition = self.partitions[number] = Partition(queue.partition_prefixes[number], fence, queue.clock_ms())
         partition.watching = self._group.create_task(self._watch(partition))
 
     async def close(self, number: int, within_s: float) -> None:
@@ -136,7 +142,7 @@ class Dispatcher:
         while True:
             try:
                 async with self._store.watch(prefix=partition.prefix, deletes=False) as watch:
-                    partition.watched_to = watch.next_revision
+                    partition.watched_to, partition.unwatched_since_ms = watch.next_revision, None
                     partition.cursors = dict.fromkeys(self._held, b"")
                     self._woken.set()
                     async for events in watch.revisions():
@@ -146,6 +152,8 @@ class Dispatcher:
                             partition.watched_to = event.revision + 1
                             self._offer(partition, event.record, now, max(1, self._readable_at))
             except KvError as error:
+                if partition.unwatched_since_ms is None:
+                    partition.unwatched_since_ms = self._queue.clock_ms()
                 self._warn("the watch of jobs has ended, and begins again", error.code)
                 await asyncio.sleep(PAUSE_S)
 
@@ -163,6 +171,8 @@ class Dispatcher:
             try:
                 await self._read(partition, start)
             except KvError as error:
+                if partition.unread_since_ms is None:
+                    partition.unread_since_ms = self._queue.clock_ms()
                 self._warn("jobs cannot be read now", error.code)
                 await asyncio.sleep(PAUSE_S)
 
@@ -192,7 +202,7 @@ class Dispatcher:
             self._ended = None
             for kind, cursor in moved.items():
                 partition.cursors[kind] = min(partition.cursors[kind], cursor)
-        partition.read_ms = now
+        partition.read_ms, partition.unread_since_ms = now, None
         partition.ahead_ms = _AHEAD_MIN_MS if page.records else min(_AHEAD_MAX_MS, partition.ahead_ms * _AHEAD_GROWTH)
         for record in page.records:
             if record.mod_revision < partition.watched_to and (record.key, record.mod_revision) not in ended:

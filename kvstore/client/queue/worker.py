@@ -105,7 +105,7 @@ class Worker:
         self._also_parked = also_parked
         self._chance = chance or random.Random()  # noqa: S311  # for pauses
         self._dispatcher: Dispatcher | None = None  # while the worker has its lease and knows its share
-        self._left_due_ms: int | None = None  # `oldest_due_ms` when the lease was lost
+        self._left_due_ms: int | None = None  # `oldest_due_ms` while there is no dispatcher
 
     @property
     def is_working(self) -> bool:
@@ -114,14 +114,17 @@ class Worker:
 
     @property
     def oldest_due_ms(self) -> int | None:
-        """Since when the oldest job that this worker has begun is due, in milliseconds since 1970, or None. Without a
-        lease, the last value stays."""
+        """Since when the oldest job that this worker has begun is due, in milliseconds since 1970, or None.
+
+        While the worker cannot see its jobs, it assumes that one has been due since then. This is so if it has no
+        lease, or if its watches or reads fail."""
         return self._left_due_ms if self._dispatcher is None else self._dispatcher.oldest_due_ms
 
     async def run(self) -> None:
         """Work until cancelled. If the store is away, wait for it."""
         task = asyncio.current_task()
         assert task is not None
+        self._left_due_ms = self._queue.clock_ms()
         while not task.cancelling():  # a task group that is ending with an error swallows a cancellation
             try:
                 await self._work_under_a_lease()
@@ -157,7 +160,8 @@ class Worker:
                     await lost.wait()
                 finally:
                     dispatcher.stop()
-                    self._left_due_ms, self._dispatcher = self.oldest_due_ms, None
+                    due_ms, self._dispatcher = self.oldest_due_ms, None
+                    self._left_due_ms = self._queue.clock_ms() if due_ms is None else due_ms
                 raise _LeaseLost
 
     async def _keep_share(self, dispatcher: Dispatcher, lease: int, lost: asyncio.Event) -> None:

@@ -71,7 +71,7 @@ class WorkMetrics:
         self._lost.inc()
 
     def follow(self, worker: kvstore.Worker) -> None:
-        """Take the lag from this worker. It also grows while the store is away: the last known job stays due."""
+        """Take the lag from this worker. It also grows while the worker cannot see its jobs."""
 
         def lag_s() -> float:
             due_ms = worker.oldest_due_ms
