@@ -26,7 +26,6 @@ from bench.arguments import between
 from bench.cluster import Cluster, environment, serve_command
 from bench.processes import Server, accepts, free_ports, wait_until
 from bench.redis_gateway import start_gateway
-from examples import worker
 
 RATIO_MAX = 3.0
 """The cost of a request after the deletions, divided by its cost on a new store. That is promised."""
@@ -39,6 +38,7 @@ _ROUNDS, _REQUESTS = 5, 40
 _TOGETHER = 500
 # Jobs that stay in the queue with random keys.
 _WAITING = 100
+_JOB, _CLAIM, _TRIES, _DONE = b"queue/job/", b"queue/claim/", b"queue/tries/", b"queue/done/"
 
 
 class Store:
@@ -104,12 +104,24 @@ class Store:
         return self.kv.range(prefix=b"random/", limit=1)
 
     def age_worker(self) -> None:
-        kinds = (worker.JOB, worker.CLAIM, worker.TRIES)
+        kinds = (_JOB, _CLAIM, _TRIES)
         self._put_and_delete([kinds[at % 3] + b"%d" % next(self._numbers) for at in range(_TOGETHER)])
 
     def job(self) -> None:
-        worker.add(self.kv, next(self._numbers))
-        worker.work(self.kv, self._lease)
+        """Add a job, find it with two scans, claim it and finish it, as a queue does that is written by hand."""
+        kv, name = self.kv, b"%d" % next(self._numbers)
+        job, claim, tries, done = (prefix + name for prefix in (_JOB, _CLAIM, _TRIES, _DONE))
+        kv.txn([kvstore.absent(job), kvstore.absent(done)], [kvstore.Put(job, b""), kvstore.Delete(b"queue/failed/")])
+        list(kv.scan(prefix=_CLAIM, keys_only=True))
+        found = next(kv.scan(prefix=_JOB))
+        claimed = kv.txn(
+            [kvstore.unchanged(job, found.mod_revision), kvstore.absent(claim)],
+            [kvstore.Put(claim, b"", lease=self._lease.id), kvstore.Add(tries, 1), kvstore.Range(tries)],
+        )
+        kv.txn(
+            [kvstore.unchanged(claim, claimed.revision)],
+            [*(kvstore.Delete(key) for key in (job, claim, tries)), kvstore.Put(done, name)],
+        )
 
     def age_board(self) -> None:
         self._add_members()
@@ -122,7 +134,7 @@ class Store:
 _CASES: dict[str, tuple[Callable[[Store], None], Callable[[Store], object]]] = {
     "first job of an empty queue": (Store.age_queue, Store.empty_queue),
     f"first of {_WAITING} jobs with random keys": (Store.age_random_queue, Store.random_queue),
-    "a job of examples/worker.py": (Store.age_worker, Store.job),
+    "a job of a queue with claims": (Store.age_worker, Store.job),
     f"top and bottom ten of a sorted set of {_TOGETHER}": (Store.age_board, Store.top_ten),
 }
 

@@ -19,8 +19,9 @@ from kvstore.client.lease import Lease
 from kvstore.client.lock import Election, Lock
 from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
+from kvstore.client.queue.typed import DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
 from kvstore.client.queue.worker import Worker
-from kvstore.client.sync import DualClient, SyncClient, SyncElection, SyncTransaction, SyncWatch
+from kvstore.client.sync import DualClient, SyncClient, SyncElection, SyncTransaction, SyncTypedQueue, SyncWatch
 from kvstore.client.tls import tls_of
 from kvstore.client.transaction import Transaction
 from kvstore.client.url import parse_cluster
@@ -94,6 +95,7 @@ __all__ = [
     "Client",
     "CompactResult",
     "Compare",
+    "DeadLetter",
     "Delete",
     "DeleteResult",
     "DoneResult",
@@ -102,6 +104,7 @@ __all__ = [
     "Event",
     "InternalError",
     "Job",
+    "JobCounts",
     "JobLost",
     "JobRun",
     "Kept",
@@ -127,6 +130,7 @@ __all__ = [
     "Put",
     "PutResult",
     "Queue",
+    "QueueInTransaction",
     "Range",
     "RangeResult",
     "Record",
@@ -138,11 +142,14 @@ __all__ = [
     "SyncClient",
     "SyncElection",
     "SyncTransaction",
+    "SyncTypedQueue",
     "SyncWatch",
     "Target",
     "Transaction",
     "Txn",
     "TxnResult",
+    "TypedJob",
+    "TypedQueue",
     "Unavailable",
     "Value",
     "Watch",

@@ -30,11 +30,15 @@ from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
+from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
+from kvstore.client.queue.threads import HandlerThreads
+from kvstore.client.queue.typed import HANDLERS_AT_ONCE, DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
+from kvstore.client.queue.worker import LEASE_S
 from kvstore.client.transaction import Transaction
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
-from kvstore.protocol.model import Event, TxnResult
+from kvstore.protocol.model import Event, Put, TxnResult
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -484,6 +488,18 @@ class SyncClient:
 
     watch = _watching(Client.watch)
 
+    def queue(
+        self,
+        name: Key,
+        type: type[T],
+        *,
+        attempts_max: int = ATTEMPTS_MAX,
+        pause_min_s: float = PAUSE_MIN_S,
+        pause_max_s: float = PAUSE_MAX_S,
+    ) -> SyncTypedQueue[T]:
+        """Return the durable queue `name`, whose jobs are values of `type`. See `Client.queue`."""
+        return SyncTypedQueue(self, lambda store: TypedQueue(store, name, type, attempts_max, pause_min_s, pause_max_s))
+
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _forked(self) -> object:
@@ -631,6 +647,94 @@ class SyncTransaction(_Part[Transaction]):
     get = _blocking(Transaction.get)
     range = _blocking(Transaction.range)
     delete_range = _blocking(Transaction.delete_range)
+
+
+class SyncTypedQueue(Generic[T]):
+    """A blocking `TypedQueue`. Like its client, it can be kept in a module, and works after a fork."""
+
+    def __init__(self, kv: SyncClient, make: Callable[[Client], TypedQueue[T]]) -> None:
+        self._kv = kv
+        self._make = make
+        self._queue = make(kv._thread().client)
+
+    def _here(self) -> tuple[_Thread, TypedQueue[T]]:
+        thread = self._kv._thread()
+        if self._queue._store is not thread.client:
+            self._queue = self._make(thread.client)
+        return thread, self._queue
+
+    def put(self, value: T, *, delay_s: float = 0.0) -> str:
+        """Add a job that begins after `delay_s` seconds, and return its id. See `TypedQueue.put`."""
+        thread, queue = self._here()
+        return thread.run(lambda: queue.put(value, delay_s=delay_s))
+
+    def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
+        """Return the operation that adds a job, for `txn`. See `TypedQueue.put_op`."""
+        return self._queue.put_op(value, delay_s=delay_s)
+
+    def within(self, txn: SyncTransaction) -> QueueInTransaction[T]:
+        """Return the queue as a part of a transaction: `mails.within(txn).put(Mail("ada@example.com"))`."""
+        return self._queue.within(txn)
+
+    def work(
+        self,
+        handler: Callable[[SyncTransaction, TypedJob[T]], object],
+        *,
+        at_once: int = HANDLERS_AT_ONCE,
+        lease_s: float = LEASE_S,
+    ) -> None:
+        """Call `handler(txn, job)` for each job, in `at_once` threads. `TypedQueue.work` says more.
+
+        This returns when another thread closes the client. On Ctrl-C it gives its jobs to the other workers, and raises
+        `KeyboardInterrupt`. It does not wait for running handlers, and their transactions write nothing.
+        """
+        if not callable(handler) or inspect.iscoroutinefunction(handler):
+            raise TypeError("the handler of a blocking client must be a function: write `def`, not `async def`")
+        thread, queue = self._here()
+        threads, ended = HandlerThreads(at_once), threading.Event()
+
+        def handle(txn: Transaction, job: TypedJob[T]) -> None:
+            if inspect.iscoroutine(result := handler(SyncTransaction(thread, txn), job)):
+                result.close()  # it has not begun
+                raise TypeError("the handler of a blocking client: write `def`, not `async def`")
+
+        async def work() -> None:
+            try:
+                await queue.work(
+                    lambda txn, job: threads.call(lambda: handle(txn, job)), at_once=at_once, lease_s=lease_s
+                )
+            finally:
+                ended.set()
+
+        with threads:
+            try:
+                thread.run(work)
+            except Unavailable as error:
+                if error.code != "closed":
+                    raise
+            except (KeyboardInterrupt, SystemExit):
+                ended.wait(lease_s)  # the worker ends its lease. After this time, the lease has expired anyway
+                raise
+
+    def counts(self) -> JobCounts:
+        """Return how many jobs the queue has. See `TypedQueue.counts`."""
+        thread, queue = self._here()
+        return thread.run(queue.counts)
+
+    def dead_letters(self) -> Iterator[DeadLetter[T]]:
+        """Yield the jobs that have failed for good. See `TypedQueue.dead_letters`."""
+        thread, queue = self._here()
+        yield from _each(thread, queue.dead_letters())
+
+    def retry(self, id: str) -> bool:
+        """Give a dead letter back to the workers. See `TypedQueue.retry`."""
+        thread, queue = self._here()
+        return thread.run(lambda: queue.retry(id))
+
+    def drop(self, id: str) -> bool:
+        """Delete a dead letter. Return False if there is none with this id."""
+        thread, queue = self._here()
+        return thread.run(lambda: queue.drop(id))
 
 
 class DualClient(Client):

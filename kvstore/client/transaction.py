@@ -77,6 +77,7 @@ class Transaction(AsyncBlock):
     __slots__ = (
         "_appends",
         "_commit",
+        "_conditions",
         "_covered",
         "_points",
         "_ranges",
@@ -98,6 +99,7 @@ class Transaction(AsyncBlock):
         self._points: dict[bytes, Record | None] = {}  # keys that were read one by one; the commit compares them
         self._covered: dict[bytes, Record] = {}  # records from ranges that were read; the commit compares the ranges
         self._ranges: list[_RangeSeen] = []
+        self._conditions: tuple[Compare, ...] = ()  # further ones for the commit: a worker still has its job
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._appends: list[Append] = []
         self.conflicted = False
@@ -240,6 +242,7 @@ class Transaction(AsyncBlock):
 
     async def _try_commit(self) -> None:
         compares = [unchanged(key, record.mod_revision if record else 0) for key, record in self._points.items()]
+        compares += self._conditions
         for start, end, held in self._ranges:
             newest = (self._snapshot or 0) + 1
             compares.append(Compare(start, Target.MOD_REVISION, Relation.LESS, newest, end))

@@ -9,7 +9,8 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -17,15 +18,14 @@ import httpx2
 import pytest
 
 import kvstore
-from examples import tickets, worker
+from examples import tickets
 from tests.cluster.harness import ROOT, ClusterProcesses, free_ports, until
 from tests.fakes.gateway import OwnGateway
 from tests.patience import PATIENCE_S
 from tests.stores import embedded_store
 
 EXAMPLES = ROOT / "examples"
-# Its search takes a second or so: long enough to kill the worker meanwhile.
-HARD = 100000980001501
+HUGE_PRIME = 2**127 - 1  # the search for its factors never ends
 
 
 def command(example: str, starts_with: str) -> list[str]:
@@ -161,60 +161,34 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ClusterProcesses]:
         yield cluster
 
 
-async def test_a_worker_survives_kills_and_a_store_that_is_away(cluster: ClusterProcesses, tmp_path: Path) -> None:
+async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(
+    cluster: ClusterProcesses, tmp_path: Path
+) -> None:
     at = {"KVSTORE_URL": cluster.endpoints}
-    work, add = (command("worker.py", f"python examples/worker.py {word}") for word in ("work", "add"))
-    with ExitStack() as workers:
-        async with cluster.client() as kv:
-            async with kv.watch(worker.CLAIM + b"%d" % HARD) as claims:
-                victims = [workers.enter_context(started(work, tmp_path, **at)) for _ in range(2)]
-                with started([*add[:3], str(HARD)], tmp_path, **at) as adding:
-                    assert await asyncio.to_thread(adding.wait, PATIENCE_S) == 0
-                await anext(claims)
-            for victim in victims:
-                victim.kill()
-            workers.enter_context(started(work, tmp_path, **at))
-            cluster.kill("n1")
-            workers.enter_context(started(work, tmp_path, **at))
-            cluster.start("n1")
-            with kvstore.connect_sync(cluster.endpoints, timeout_s=PATIENCE_S) as blocking:
-                for number in range(2, 12):
-                    await asyncio.to_thread(worker.add, blocking, number)
+    work, add, show = (command("worker.py", f"python examples/worker.py {word}") for word in ("work", "add", "show"))
 
-            async def done() -> bool:
-                return (await kv.range(prefix=worker.DONE)).count == 11
+    async def output(*words: str) -> str:
+        run = partial(subprocess.run, capture_output=True, text=True, check=True, timeout=PATIENCE_S)
+        return (await asyncio.to_thread(run, [sys.executable, *words], env=os.environ | at)).stdout
 
-            await until(done, PATIENCE_S, "all results")
-            assert (await kv.range(prefix=worker.JOB)).count == 0
-            results = {
-                int(record.key.removeprefix(worker.DONE)): record async for record in kv.scan(prefix=worker.DONE)
-            }
-        assert {record.version for record in results.values()} == {1}, "each result was written once"
-        assert (results[HARD].value, results[8].value) == (b"10000019 10000079", b"2 2 2")
-
-
-async def test_a_job_that_fails_does_not_stop_the_others(cluster: ClusterProcesses, tmp_path: Path) -> None:
     async with cluster.client() as kv:
-        await kv.put(worker.JOB + b"0 is first", b"")  # not a number
-        await kv.put(worker.JOB + b"8", b"")
-        async with kv.watch(worker.DONE + b"8") as results:
-            work = command("worker.py", "python examples/worker.py work")
-            with started(work, tmp_path, KVSTORE_URL=cluster.endpoints):
-                await asyncio.wait_for(anext(results), PATIENCE_S)
-        failed = await kv.get(worker.FAILED + b"0 is first")
-        assert failed is not None
-        assert failed.value.startswith(b"ValueError")
+        numbers = kv.queue("numbers", int)
+        with started(work, tmp_path, **at) as process:
+            await output(*add[1:], "0", str(HUGE_PRIME))
 
+            async def only_the_prime_is_left() -> bool:
+                return await numbers.counts() == (1, 0, 1)
 
-async def test_a_terminated_worker_frees_its_job_at_once(cluster: ClusterProcesses, tmp_path: Path) -> None:
-    async with cluster.client() as kv, kv.watch(prefix=worker.CLAIM) as claims:
-        await kv.put(worker.JOB + b"%d" % HARD**2, b"")  # takes for ever
-        work = command("worker.py", "python examples/worker.py work")
-        with started(work, tmp_path, KVSTORE_URL=cluster.endpoints) as process:
-            await asyncio.wait_for(anext(claims), PATIENCE_S)
+            await until(only_the_prime_is_left, PATIENCE_S, "two results and a dead letter")
             process.terminate()
             assert await asyncio.to_thread(process.wait, PATIENCE_S) == 0
-        assert (await kv.range(prefix=worker.CLAIM)).count == 0
+        assert (await kv.range(prefix=kvstore.Queue(("numbers",)).workers_prefix)).count == 0
+    assert (await output(*show[1:])).splitlines() == [
+        "360 = 2 * 2 * 2 * 3 * 3 * 5",
+        "600851475143 = 71 * 839 * 1471 * 6857",
+        "0 has failed: Only numbers from 2 on have prime factors",
+        "2 done, 1 to do",
+    ]
 
 
 async def test_another_leader_goes_on_when_one_dies(cluster: ClusterProcesses, tmp_path: Path) -> None:

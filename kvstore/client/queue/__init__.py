@@ -20,6 +20,9 @@
 
 | module | has |
 |---|---|
+| `typed.py` | `Client.queue`: jobs of one type, and handlers that run as transactions. Most programs need only this |
+| `threads.py` | the threads for the handlers of a blocking client |
+| `store.py` | the calls of the client that a queue uses |
 | `jobs.py` | the records and their keys |
 | `attempts.py` | the ways in which an attempt ends: finished, retried, parked |
 | `worker.py` | how workers share the partitions, and call their handlers |

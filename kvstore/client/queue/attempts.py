@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from enum import StrEnum
 from typing import Final
 
-from kvstore.client.client import Client
 from kvstore.client.queue.jobs import Job, Queue
+from kvstore.client.queue.store import Store
+from kvstore.client.transaction import Transaction
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
 
 # Of the results that one worker has under way. The store applies them in about 0.2 s.
@@ -59,7 +60,7 @@ class Results:
     of the worker's lease until the lease has expired, and all other writes with this key as well.
     """
 
-    def __init__(self, store: Client) -> None:
+    def __init__(self, store: Store) -> None:
         self._store = store
         self._free = _OPERATIONS_MAX
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is room
@@ -98,7 +99,7 @@ class JobRun:
 
     __slots__ = ("_fence", "_queue", "_store", "is_ended", "job", "key", "revision", "unread")
 
-    def __init__(self, store: Client | Results, queue: Queue, record: Record, fence: Compare) -> None:
+    def __init__(self, store: Store | Results, queue: Queue, record: Record, fence: Compare) -> None:
         self._store = store
         self._queue = queue
         self.key = record.key
@@ -120,6 +121,22 @@ class JobRun:
         `JobLost`, and the errors of `Client.txn`.
         """
         return await self._end(compare, (Delete(self._queue.parked_key(self.job.kind, self.job.subject)), *success))
+
+    async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
+        """Run `body` with `run_transaction`, whose commit also ends the job. Raises `JobLost`."""
+        ours, is_first = (self._fence, unchanged(self.key, self.revision)), True
+
+        async def with_the_end(txn: Transaction) -> None:
+            nonlocal is_first
+            if not is_first and not (await store.txn(ours)).succeeded:  # that was the conflict
+                raise JobLost(f"{self.job.kind} {self.job.subject}")
+            is_first = False
+            txn._conditions += ours
+            txn.delete(self.key)
+            await body(txn)
+
+        await store.run_transaction(with_the_end)
+        self.is_ended = True
 
     async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
         key = self.key

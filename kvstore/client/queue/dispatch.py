@@ -21,9 +21,9 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from kvstore.client.client import Client
 from kvstore.client.queue.attempts import JobRun, Results
 from kvstore.client.queue.jobs import POSITION, Queue, position_after
+from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Compare, Record, key_after
 from kvstore.system.backoff import backoff_s
@@ -80,7 +80,7 @@ class Dispatcher:
 
     def __init__(
         self,
-        store: Client,
+        store: Store,
         queue: Queue,
         kinds: Iterable[str],
         at_once: int,

@@ -13,6 +13,7 @@ The subject decides the partition. The part of a job's key after the partition i
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import time
 import zlib
@@ -22,7 +23,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from kvstore.client.client import Client
+from kvstore.client.queue.store import Store
+from kvstore.protocol.keys import Key, key_bytes
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, key_after, unchanged
 
 # At most this many workers have work. Each partition costs a watch, and a read in each minute.
@@ -53,6 +55,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `attempt` counts the attempts that have failed, and `code` says why the last one did.
     - `traceparent` is the trace of the request that caused the job.
     - A job with `once` gets one attempt, and is dropped if that fails.
+    - `value` is the JSON of a job of a `TypedQueue`. It is kept byte for byte.
     """
 
     kind: str
@@ -64,6 +67,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     code: str = ""
     traceparent: str = ""
     once: bool = False
+    value: msgspec.Raw = msgspec.Raw()
 
     @property
     def due_since_ms(self) -> int:
@@ -99,6 +103,9 @@ def _now_ms() -> int:
 class Queue:
     """A durable queue below `prefix`. It has no connection: it makes the operations for your transactions.
 
+    Most programs use `Client.queue`, which is built on this class. Use this one for several kinds of jobs in one queue,
+    or for jobs that have names and can be cancelled.
+
         mails = kvstore.Queue(b"mails/")
         await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), mails.put("welcome", "1")])
 
@@ -109,24 +116,29 @@ class Queue:
     - `parked`: another prefix for the parked jobs. Queues with different kinds of jobs can share one.
     - `clock_ms`: returns the time in milliseconds since 1970.
 
-    Raises `ValueError` unless there are 1 to 100 partitions.
+    Raises `ValueError` unless there are 1 to 100 partitions and at least one attempt, or if a pause is negative.
     """
 
     def __init__(
         self,
-        prefix: bytes,
+        prefix: Key,
         *,
         partitions: int = PARTITIONS,
         attempts_max: int = ATTEMPTS_MAX,
         pause_min_s: float = PAUSE_MIN_S,
         pause_max_s: float = PAUSE_MAX_S,
-        parked: bytes | None = None,
+        parked: Key | None = None,
         clock_ms: Callable[[], int] = _now_ms,
     ) -> None:
         if not 1 <= partitions <= _PARTITIONS_MAX:
             raise ValueError(f"a queue has 1 to {_PARTITIONS_MAX} partitions, not {partitions}")
+        if attempts_max < 1:
+            raise ValueError(f"attempts_max must be at least 1, not {attempts_max}")
+        if not (0 <= pause_min_s < math.inf and 0 <= pause_max_s < math.inf):
+            raise ValueError(f"pauses must be seconds from 0 on, not {pause_min_s} and {pause_max_s}")
+        prefix = key_bytes(prefix, "prefix")
         self.jobs_prefix = prefix + b"job/"
-        self.parked_prefix = prefix + b"parked/" if parked is None else parked
+        self.parked_prefix = prefix + b"parked/" if parked is None else key_bytes(parked, "parked")
         self.workers_prefix = prefix + b"worker/"
         self.partition_prefixes = tuple(b"%b%02d/" % (self.jobs_prefix, number) for number in range(partitions))
         self.attempts_max = attempts_max
@@ -228,7 +240,7 @@ class Queue:
             kind, _, subject = record.key[len(self.parked_prefix) :].decode(errors="replace").partition("/")
             return ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The record of the parked job cannot be read", 0)
 
-    async def page(self, store: Client, until_ms: int, limit: int, after: bytes = b"") -> tuple[list[Record], bytes]:
+    async def page(self, store: Store, until_ms: int, limit: int, after: bytes = b"") -> tuple[list[Record], bytes]:
         """Return the records of at most `limit` jobs that are due by `until_ms`, the earliest first, and a cursor.
 
         If more jobs follow, pass the cursor as `after` to read them. Otherwise it is empty. A page of more than 128
@@ -252,7 +264,7 @@ class Queue:
         """Return the cursor with which `page` continues after this record."""
         return record.key[self._position_at :]
 
-    async def keys_of(self, store: Client, kind: str, subject: str, until_ms: int) -> list[bytes]:
+    async def keys_of(self, store: Store, kind: str, subject: str, until_ms: int) -> list[bytes]:
         """Return the keys of the jobs with this kind and subject that are due by `until_ms`. This reads all such keys
         of one partition, so use it only for what a person asks now and then."""
         prefix, name = self._partition_of(subject.encode()), f"{kind}/{subject}".encode()

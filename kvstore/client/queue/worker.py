@@ -26,12 +26,12 @@ from typing import Final
 
 import msgspec
 
-from kvstore.client.client import Client
 from kvstore.client.lease import Lease
 from kvstore.client.queue import jobs
 from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
+from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Txn, absent, unchanged
 
@@ -74,8 +74,8 @@ class Worker:
       transaction. If a comparison fails, it is called again.
     - `chance`: for the pauses between attempts.
 
-    For tracing, metrics and another log, override `attempt`, `on_lease_lost` and `log`. Raises `ValueError` if
-    `at_once` is below 1.
+    For tracing, metrics and another log, override `attempt`, `on_lease_lost`, `describe` and `log`. Raises
+    `ValueError` if `at_once` is below 1.
     """
 
     # The codes that a worker itself gives to a failed attempt.
@@ -86,7 +86,7 @@ class Worker:
 
     def __init__(
         self,
-        store: Client,
+        store: Store,
         queue: Queue,
         handlers: Mapping[str, Callable[[JobRun], Awaitable[None]]],
         *,
@@ -138,6 +138,10 @@ class Worker:
     def on_lease_lost(self) -> None:
         """Called when the worker has lost its lease, and has cancelled its handlers."""
         self.log(logging.WARNING, "worker lost its lease")
+
+    def describe(self, error: BaseException) -> str:
+        """Return the words in which a parked job tells of the last exception of its handler."""
+        return repr(error)
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
         """Write a line to the logger `kvstore`. `level` is one of the module `logging`."""
@@ -273,7 +277,7 @@ class Worker:
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                 raise
             self._log_job(logging.ERROR, "job failed", job, error)
-            return await self._again(run, self.INTERNAL), self.INTERNAL
+            return await self._again(run, self.INTERNAL, detail=self.describe(error)), self.INTERNAL
         return Ending.FINISHED, ""
 
     async def _again(self, run: JobRun, code: str, after_s: float | None = None, detail: str = "") -> Ending:

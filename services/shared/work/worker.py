@@ -72,6 +72,9 @@ class Worker(kvstore.Worker):
         self._metrics.lease_lost()
         super().on_lease_lost()
 
+    def describe(self, error: BaseException) -> str:
+        return ""  # an exception may hold personal data, and a parked job is not encrypted
+
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
         log.log(level, text, **fields, **({} if error is None else {"exc_info": error}))
 

@@ -356,3 +356,28 @@ async def test_pages_have_all_jobs_in_the_order_of_their_times(store: kvstore.Cl
             times += [job.due_ms for record in records if (job := QUEUE.read(record))]
         assert times == list(range(400))
     assert await count_of(store, QUEUE.jobs_prefix) == 401
+
+
+@pytest.mark.parametrize("call", ["watch", "range", "lease"])
+async def test_a_worker_that_cannot_see_its_jobs_is_late_since_then(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    now_ms, failures, real = 1000, 0, getattr(store, call)
+    queue = kvstore.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
+
+    def failing(*arguments: Any, **options: Any) -> Any:
+        nonlocal failures
+        if options.get("prefix") == queue.workers_prefix:
+            return real(*arguments, **options)
+        failures += 1
+        raise kvstore.Unavailable("no node serves it")
+
+    monkeypatch.setattr(store, call, failing)
+    worker = Worker(store, queue, {"kind": counted})
+    async with running(worker):
+        await becomes(lambda: failures and (worker.is_working or call == "lease"), "a failure")
+        now_ms, before = 9000, failures
+        await becomes(lambda: failures > before, "another failure")
+        assert worker.oldest_due_ms == 1000
+        monkeypatch.setattr(store, call, real)
+        await becomes(lambda: worker.oldest_due_ms is None, "no lag")

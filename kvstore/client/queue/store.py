@@ -1,0 +1,44 @@
+"""The calls of `Client` that a queue uses. `Client.queue` makes queues, so this package cannot import `Client`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Protocol
+
+from kvstore.client.lease import Lease
+from kvstore.client.transaction import Transaction
+from kvstore.client.watch import Watch
+from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult
+
+
+class Store(Protocol):
+    """A `Client`."""
+
+    async def get(self, key: bytes) -> Record | None: ...
+
+    async def range(
+        self,
+        start: bytes = ...,
+        end: bytes | None = ...,
+        *,
+        prefix: bytes | None = ...,
+        limit: int = ...,
+        revision: int = ...,
+        count_only: bool = ...,
+    ) -> RangeResult: ...
+
+    def scan(
+        self, start: bytes = ..., end: bytes | None = ..., *, prefix: bytes | None = ..., keys_only: bool = ...
+    ) -> AsyncIterator[Record]: ...
+
+    def watch(self, *, prefix: bytes, from_revision: int = ..., deletes: bool = ...) -> Watch: ...
+
+    async def put(self, key: bytes, value: bytes, *, lease: int = ...) -> PutResult: ...
+
+    async def delete(self, key: bytes) -> DeleteResult: ...
+
+    async def txn(self, compare: Sequence[Compare] = ..., success: Sequence[Operation] = ...) -> TxnResult: ...
+
+    async def run_transaction(self, body: Callable[[Transaction], Awaitable[None]]) -> None: ...
+
+    def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = ...) -> Lease: ...

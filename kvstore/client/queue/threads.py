@@ -1,0 +1,59 @@
+"""The threads in which the handlers of a blocking worker run.
+
+`ThreadPoolExecutor` does not fit. It refuses all work once the main thread has ended, although a worker in another
+thread goes on. And it keeps the process alive for a handler whose result nobody will store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from queue import SimpleQueue
+
+
+class HandlerThreads:
+    """`count` threads for a `with` block. They are used again and again, because Django and others keep a connection
+    for each thread. After the block, each thread ends when its call has returned."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._calls: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
+
+    def __enter__(self) -> HandlerThreads:
+        try:
+            for _ in range(self._count):
+                threading.Thread(target=self._serve, name="kvstore-handler", daemon=True).start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for _number in range(self._count):
+            self._calls.put(None)
+
+    async def call(self, work: Callable[[], None]) -> None:
+        """Wait for a free thread, and call `work` in it. If this is cancelled after `work` began, it runs on."""
+        done: Future[None] = Future()
+        self._calls.put((work, done))
+        await asyncio.wrap_future(done)
+
+    def _serve(self) -> None:
+        while (call := self._calls.get()) is not None:
+            work, done = call
+            if not done.set_running_or_notify_cancel():
+                continue
+            try:
+                work()
+            except BaseException as error:
+                # A future cannot carry StopIteration, and SystemExit would stop the client's loop.
+                if isinstance(error, StopIteration) or not isinstance(error, Exception):
+                    failure = RuntimeError(f"the handler raised {error!r}")
+                    failure.__cause__ = error
+                    done.set_exception(failure)
+                else:
+                    done.set_exception(error)
+            else:
+                done.set_result(None)

@@ -1,0 +1,246 @@
+"""A queue as most programs use it: jobs of one type, and a handler that runs as a transaction.
+
+It is a view of a `Queue`, and its workers are `Worker`s. All its jobs have the same kind. The subject of a job is a
+random id. So no job replaces another one, and each has its own dead letter.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from kvstore.client.queue.attempts import JobRun, Park
+from kvstore.client.queue.jobs import Job, Queue, position_after
+from kvstore.client.queue.store import Store
+from kvstore.client.queue.worker import LEASE_S, Worker
+from kvstore.client.transaction import Transaction
+from kvstore.protocol.keys import Key, key_bytes
+from kvstore.protocol.model import VALUE_BYTES_MAX, Put
+
+T = TypeVar("T")
+
+# Each handler may need a thread, and a connection to another system. PostgreSQL allows 100 of those by default.
+HANDLERS_AT_ONCE: Final = 16
+# A dead letter is one record. It has the value, the other fields of the job, and a detail of at most 12,000 bytes.
+_VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
+_DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
+_KIND: Final = "job"
+_MISMATCH: Final = "record_mismatch"
+_UNFIT: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+
+
+@dataclass(frozen=True, slots=True)
+class TypedJob(Generic[T]):
+    """A job as its handler gets it.
+
+    `id` is the same in each attempt, so give it to other systems as the idempotency key. `attempt` counts the attempts
+    that have failed.
+    """
+
+    id: str
+    value: T
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter(Generic[T]):
+    """A job that has failed for good. `code` and `detail` say why, and `failed_ms` when, in milliseconds since 1970.
+
+    `json` is the value as it is stored. If that does not fit the type of the queue, `value` is None.
+    """
+
+    id: str
+    value: T | None
+    json: bytes
+    code: str
+    detail: str
+    failed_ms: int
+
+
+class JobCounts(NamedTuple):
+    """The jobs of a queue. `due` ones run or wait for a worker. `delayed` ones wait for their time, also after a failed
+    attempt. `dead` ones are dead letters."""
+
+    due: int
+    delayed: int
+    dead: int
+
+
+class Writes(Protocol):
+    """A `Transaction` or a `SyncTransaction`."""
+
+    def put(self, key: bytes, value: bytes) -> None: ...
+
+
+class TypedQueue(Generic[T]):
+    """A durable queue whose jobs are values of one type. `Client.queue` returns one.
+
+        mails = kv.queue("mails", Mail)
+        await mails.put(Mail("ada@example.com"))
+
+        async def send(txn, job):
+            await send_mail(job.value, idempotency_key=job.id)
+            txn.add("mails sent", 1)
+
+        await mails.work(send)
+
+    A job that is put in a transaction exists if and only if that transaction commits. No order of jobs is promised.
+    """
+
+    def __init__(
+        self, store: Store, name: Key, type: type[T] | Any, attempts_max: int, pause_min_s: float, pause_max_s: float
+    ) -> None:
+        self._store = store
+        self._queue = Queue(
+            key_bytes((name,) if isinstance(name, str) else name, "name"),
+            attempts_max=attempts_max,
+            pause_min_s=pause_min_s,
+            pause_max_s=pause_max_s,
+        )
+        self._decode: Callable[[bytes | msgspec.Raw], T] = msgspec.json.Decoder(type).decode
+
+    # --- putting jobs -------------------------------------------------------------------------------------------------
+
+    async def put(self, value: T, *, delay_s: float = 0.0) -> str:
+        """Add a job that begins after `delay_s` seconds, and return its id.
+
+        Raises `TypeError` if the value does not fit the type of the queue. Raises `ValueError` if it takes more than
+        1,008 KiB as JSON, or if the delay is negative. After `OutcomeUnknown`, the job may exist: a second call may add
+        it a second time.
+        """
+        id, put = self._new(value, delay_s)
+        await self._store.put(put.key, put.value)
+        return id
+
+    def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
+        """Return the operation that adds a job, for `txn`. Call it once for each job. Otherwise like `put`.
+
+        await kv.txn(success=[kvstore.Put("user/1", "Ada"), mails.put_op(Mail("ada@example.com"))])
+        """
+        return self._new(value, delay_s)[1]
+
+    def within(self, txn: Writes) -> QueueInTransaction[T]:
+        """Return the queue as a part of a transaction: `mails.within(txn).put(Mail("ada@example.com"))`."""
+        return QueueInTransaction(self, txn)
+
+    def _new(self, value: T, delay_s: float) -> tuple[str, Put]:
+        if not 0 <= delay_s <= _DELAY_MAX_S:
+            raise ValueError(f"delay_s must be seconds from now, from 0 to 100 years, not {delay_s}")
+        data = msgspec.json.encode(value)
+        if len(data) > _VALUE_BYTES_MAX:
+            raise ValueError(
+                f"this job takes {len(data)} bytes, and the limit is {_VALUE_BYTES_MAX}: store the data in records of "
+                "their own, and give the job their keys"
+            )
+        try:
+            self._decode(data)
+        except _UNFIT as error:
+            raise TypeError(f"this value does not fit the type of the queue: {error}") from error
+        id, now = secrets.token_hex(16), self._queue.clock_ms()
+        return id, self._queue.write(Job(_KIND, id, now + math.ceil(delay_s * 1000), now, value=msgspec.Raw(data)))
+
+    # --- doing jobs ---------------------------------------------------------------------------------------------------
+
+    async def work(
+        self,
+        handler: Callable[[Transaction, TypedJob[T]], Awaitable[object]],
+        *,
+        at_once: int = HANDLERS_AT_ONCE,
+        lease_s: float = LEASE_S,
+    ) -> None:
+        """Call `handler(txn, job)` for each job, until this call is cancelled. If the store is away, wait for it.
+
+        The handler is the body of a transaction, as in `run_transaction`. Its commit also ends the job. So what the
+        handler writes with `txn` happens exactly once. Anything else that it does may happen again: after a conflict,
+        or if a worker dies.
+
+        If the handler raises an exception, nothing is written, and the job is tried again after a pause. After the last
+        attempt it becomes a dead letter. Raise `Again` to choose the pause, and `Park` to make a dead letter at once.
+        A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
+
+        - `at_once`: at most this many handlers run at the same time. Each needs a time limit of its own.
+        - `lease_s`: if this worker dies, its share of the jobs waits this long.
+
+        Up to 16 workers share the jobs, in any number of processes. Further ones stand by. The logger `kvstore` gets
+        each failure.
+        """
+        if not callable(handler):
+            raise TypeError(f"handler must be a function of a transaction and a job, not {type(handler).__name__}")
+
+        async def handle(run: JobRun) -> None:
+            async def body(txn: Transaction) -> None:
+                result = handler(txn, self._typed(run.job))  # decoded each time: the handler may change the value
+                if not inspect.isawaitable(result):
+                    raise TypeError("the handler of an asyncio client: write `async def`, not `def`")
+                await result
+
+            await run._end_in_transaction(self._store, body)
+
+        await Worker(self._store, self._queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s).run()
+
+    def _typed(self, job: Job) -> TypedJob[T]:
+        try:
+            return TypedJob(job.subject, self._decode(job.value), job.attempt)
+        except _UNFIT as error:
+            raise Park(_MISMATCH, f"The job does not fit the type of the queue: {error}") from error
+
+    # --- looking after the queue --------------------------------------------------------------------------------------
+
+    async def counts(self) -> JobCounts:
+        """Return how many jobs the queue has, all at one revision. The store counts them one by one."""
+        store, queue = self._store, self._queue
+        dead = await store.range(prefix=queue.parked_prefix, count_only=True)
+        if not dead.revision:  # the store is empty. In a request, revision 0 would mean the newest one
+            return JobCounts(0, 0, 0)
+        now, due = position_after(queue.clock_ms()), 0
+        for prefix in queue.partition_prefixes:
+            due += (await store.range(prefix, prefix + now, revision=dead.revision, count_only=True)).count
+        jobs = await store.range(prefix=queue.jobs_prefix, revision=dead.revision, count_only=True)
+        return JobCounts(due, jobs.count - due, dead.count)
+
+    async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
+        """Yield the jobs that have failed for good, in the order of their ids. They stay until `retry` or `drop`."""
+        async for record in self._store.scan(prefix=self._queue.parked_prefix):
+            parked = self._queue.read_parked(record)
+            data = bytes(parked.job.value)
+            try:
+                value = self._decode(data)
+            except _UNFIT:
+                value = None
+            yield DeadLetter(parked.job.subject, value, data, parked.code, parked.detail, parked.parked_ms)
+
+    async def retry(self, id: str) -> bool:
+        """Give a dead letter back to the workers, with all its attempts. Return False if there is none with this id,
+        or if its record is damaged."""
+        record = await self._store.get(self._parked_key(id))
+        change = None if record is None else self._queue.unpark(record)
+        return change is not None and (await self._store.txn(*change[1:])).succeeded
+
+    async def drop(self, id: str) -> bool:
+        """Delete a dead letter. Return False if there is none with this id."""
+        return (await self._store.delete(self._parked_key(id))).deleted > 0
+
+    def _parked_key(self, id: str) -> bytes:
+        if not isinstance(id, str):
+            raise TypeError(f"id must be the `id` of a dead letter, not {type(id).__name__}")
+        return self._queue.parked_key(_KIND, id)
+
+
+class QueueInTransaction(Generic[T]):
+    """A queue as a part of a transaction. `TypedQueue.within` returns one."""
+
+    def __init__(self, queue: TypedQueue[T], txn: Writes) -> None:
+        self._queue = queue
+        self._txn = txn
+
+    def put(self, value: T, *, delay_s: float = 0.0) -> str:
+        """Add a job at the commit, and return its id. The delay counts from now. See `TypedQueue.put`."""
+        id, put = self._queue._new(value, delay_s)
+        self._txn.put(put.key, put.value)
+        return id

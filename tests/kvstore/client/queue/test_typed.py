@@ -1,0 +1,169 @@
+"""`kv.queue`: typed jobs, and handlers that run as transactions."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import SyncTransaction, Transaction, TypedJob, TypedQueue
+from kvstore.protocol.model import VALUE_BYTES_MAX
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+
+
+@dataclass
+class Bill:
+    amount: Decimal
+    scan: bytes = b"\xff"
+
+
+BILL = Bill(Decimal("1.10"))
+
+
+@asynccontextmanager
+async def working(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
+    task = asyncio.create_task(queue.work(handler))
+    try:
+        yield
+    finally:
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+
+async def counts_become(queue: TypedQueue[Any], *counts: int) -> None:
+    async def is_so() -> bool:
+        return await queue.counts() == counts
+
+    await until(is_so, PATIENCE_S, f"the counts {counts}", poll_s=0.005)
+
+
+async def text_of(store: kvstore.Client, key: str) -> str | None:
+    record = await store.get(key)
+    return None if record is None else record.text
+
+
+async def test_a_job_exists_with_its_cause_and_ends_with_its_effect(store: kvstore.Client) -> None:
+    bills = store.queue("bills", Bill)
+    assert await bills.counts() == (0, 0, 0)
+
+    async def cause(txn: Transaction, fails: bool) -> None:
+        bills.within(txn).put(BILL)
+        if fails:
+            raise KeyError
+
+    await store.run_transaction(lambda txn: cause(txn, fails=False))
+    with pytest.raises(KeyError):
+        await store.run_transaction(lambda txn: cause(txn, fails=True))
+    await store.txn(success=[bills.put_op(BILL) for _ in range(4)])  # equal jobs of one moment stay apart
+    await bills.put(BILL, delay_s=3600)
+    await store.queue(("bills", "other"), int).put(1)
+    assert await bills.counts() == (5, 1, 0)
+
+    async def book(txn: Transaction, job: TypedJob[Bill]) -> None:
+        assert job.value == BILL
+        job.value.amount += Decimal(total.text if (total := await txn.get("total")) else 0)
+        txn.put("total", str(job.value.amount))
+
+    async with working(bills, book):
+        await counts_become(bills, 0, 1, 0)
+    assert await text_of(store, "total") == "5.50"
+
+
+@pytest.mark.parametrize("lost", ["job/", "worker/owner/"])
+async def test_a_handler_that_has_lost_its_job_or_partition_writes_nothing(store: kvstore.Client, lost: str) -> None:
+    queue, calls = store.queue(b"q/", int), []
+
+    async def handler(txn: Transaction, job: TypedJob[int]) -> None:
+        calls.append(job.value)
+        txn.add("effects", 1)
+        await store.delete_prefix(f"q/{lost}")
+
+    await queue.put(1)
+    (record,) = (await store.range(prefix="q/job/")).records
+    fence = kvstore.unchanged("q/worker/owner/0", (await store.put("q/worker/owner/0", "")).revision)
+    run = kvstore.JobRun(store, kvstore.Queue(b"q/"), record, fence)
+    with pytest.raises(kvstore.JobLost):
+        await run._end_in_transaction(store, lambda txn: handler(txn, TypedJob("id", 1, 0)))
+    assert (calls, await text_of(store, "effects")) == ([1], None)
+
+
+async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client) -> None:
+    bills = store.queue("bills", Bill, attempts_max=2, pause_min_s=0)
+    largest = Bill(Decimal(1), b"x" * ((VALUE_BYTES_MAX - 17 * 1024) * 3 // 4))
+    failing, unfit = await bills.put(largest), await store.queue("bills", str).put("a bill")
+    attempts, is_mended = [], False
+
+    async def handler(txn: Transaction, job: TypedJob[Bill]) -> None:
+        attempts.append((job.id, job.attempt))
+        txn.add("effects", 1)
+        if not is_mended:
+            raise OSError("no paper" + "!" * 100_000)
+
+    async with working(bills, handler):
+        await counts_become(bills, 0, 0, 2)
+        letters = {letter.id: letter async for letter in bills.dead_letters()}
+        assert letters[failing].value == largest
+        assert letters[failing].detail.startswith("2 attempts failed: OSError('no paper")
+        assert (letters[unfit].code, letters[unfit].value) == ("record_mismatch", None)
+        assert letters[unfit].json == b'"a bill"'
+        is_mended = True
+        assert [await bills.retry(failing), await bills.drop(unfit)] == [True, True]
+        assert [await bills.retry(unfit), await bills.drop(failing)] == [False, False]
+        await counts_become(bills, 0, 0, 0)
+    assert attempts == [(failing, 0), (failing, 1), (failing, 0)]
+    assert await text_of(store, "effects") == "1"
+
+
+async def test_bad_input_is_refused_before_anything_is_sent(store: kvstore.Client) -> None:
+    texts: TypedQueue[Any] = store.queue("texts", str)
+    for value in (1, object()):
+        with pytest.raises(TypeError):
+            await texts.put(value)
+    with pytest.raises(ValueError, match="limit"):
+        await texts.put("x" * (VALUE_BYTES_MAX - 1000))
+    for delay_s in (-1, float("nan"), 1.8e12):
+        with pytest.raises(ValueError, match="delay_s"):
+            await texts.put("", delay_s=delay_s)
+    with pytest.raises(ValueError, match="attempts_max"):
+        store.queue("texts", str, attempts_max=0)
+    assert store.revision == 0
+
+
+def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: Path) -> None:
+    together = threading.Barrier(2)
+
+    def handler(txn: SyncTransaction, job: TypedJob[str]) -> object:
+        txn.add("effects", 1)
+        if job.value == "exit":
+            raise SystemExit
+        if job.value == "stop":
+            raise StopIteration
+        if job.value == "forgets to await":
+            return asyncio.sleep(0)
+        together.wait(PATIENCE_S)
+        return txn.get("something")
+
+    with kvstore.open_embedded_sync(tmp_path) as kv:
+        queue = kv.queue("jobs", str, attempts_max=1)
+        with kv.transaction() as txn:
+            for value in ("meet", "meet", "exit", "stop", "forgets to await"):
+                queue.within(txn).put(value)
+        with kv.watch(prefix=("jobs",)) as changes:
+            worker = threading.Thread(target=queue.work, args=[handler], daemon=True)
+            worker.start()
+            while queue.counts() != (0, 0, 3):
+                next(changes)
+        assert {letter.value for letter in queue.dead_letters()} == {"exit", "stop", "forgets to await"}
+        assert [record.text for record in kv.scan(prefix="effects")] == ["2"]
+    worker.join(PATIENCE_S)
+    assert not worker.is_alive()
