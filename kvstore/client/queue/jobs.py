@@ -136,7 +136,7 @@ class Queue:
             raise ValueError(f"attempts_max must be at least 1, not {attempts_max}")
         if not (0 <= pause_min_s < math.inf and 0 <= pause_max_s < math.inf):
             raise ValueError(f"pauses must be seconds from 0 on, not {pause_min_s} and {pause_max_s}")
-        prefix = key_bytes(prefix, "prefix")
+        self.prefix = prefix = key_bytes(prefix, "prefix")
         self.jobs_prefix = prefix + b"job/"
         self.parked_prefix = prefix + b"parked/" if parked is None else key_bytes(parked, "parked")
         self.workers_prefix = prefix + b"worker/"

@@ -167,8 +167,8 @@ class TypedQueue(Generic[T]):
         - `at_once`: at most this many handlers run at the same time. Each needs a time limit of its own.
         - `lease_s`: if this worker dies, its share of the jobs waits this long.
 
-        Up to 16 workers share the jobs, in any number of processes. Further ones stand by. The logger `kvstore` gets
-        each failure.
+        Up to 16 workers share the jobs, in any number of processes. Further ones stand by. The logger `kvstore.queue`
+        gets each failure.
         """
         if not callable(handler):
             raise TypeError(f"handler must be a function of a transaction and a job, not {type(handler).__name__}")

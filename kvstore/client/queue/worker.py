@@ -33,6 +33,7 @@ from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Txn, absent, unchanged
 
 # The partitions of a dead worker wait this long for another one. It is enough for an election in the store.
@@ -49,7 +50,7 @@ _DETAIL_CHARS_MAX: Final = 2000  # for a list that people read; the log has the 
 
 AlsoParked = Callable[[Job, str], Awaitable[tuple[list[Compare], list[Operation]]]]
 
-_log = logging.getLogger("kvstore")
+_log = logging.getLogger("kvstore.queue")
 
 
 class _LeaseLost(Exception):
@@ -144,8 +145,8 @@ class Worker:
         return repr(error)
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
-        """Write a line to the logger `kvstore`. `level` is one of the module `logging`."""
-        _log.log(level, "%s %s", text, fields, exc_info=error)
+        """Write a line to the logger `kvstore.queue`. `level` is one of the module `logging`."""
+        _log.log(level, "queue %s: %s %s", show_key(self._queue.prefix), text, fields, exc_info=error)
 
     def _warn(self, text: str, code: str) -> None:
         self.log(logging.WARNING, text, code=code)
