@@ -161,7 +161,8 @@ async def _why_unusable(client: Client, nodes: Answers) -> str:
     failed = sorted(voters & {answer.name for answer in answers if answer.storage_error})
     if failed and 2 * len(failed) >= len(voters):  # reads need no disk, so the read above succeeds
         return f"it accepts no writes: the disk has failed on {', '.join(failed)}"
-    alarms = {alarm for answer in answers for alarm in answer.alarms}
+    # A cluster without a backup still serves. A probe that failed for it would turn a risk into an outage.
+    alarms = {alarm for answer in answers for alarm in answer.alarms if not alarm.startswith("backup_")}
     what = "it accepts no writes that need space" if "quota" in alarms else "a node cannot catch up"
     return f"{what} (alarm: {', '.join(sorted(alarms))})" if alarms else ""
 

@@ -251,7 +251,7 @@ class Health:
             # `kvstore status` would show a healthy cluster: only this process knows that it is the wrong one.
             advice = error.message if error.code == "wrong_cluster" else "`kvstore status` shows its nodes"
             return Problem("store_unavailable", f"The store does not answer this process now ({error.code}); {advice}")
-        if status.alarms and needs_writes:
+        if "quota" in status.alarms and needs_writes:
             return full_store(
                 "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "
                 "compact`, or raise the quota"

@@ -414,6 +414,7 @@ async def test_a_cluster_that_cannot_write_is_reported_as_unusable() -> None:
     full = {"storage_error": "no space left on device"}
     assert await why_not(node("n1"), node("n2"), node("n3", **full)) == ""
     assert "the disk has failed on n2, n3" in await why_not(node("n1"), node("n2", **full), node("n3", **full))
+    assert await why_not(node("n1", alarms=("backup_late", "backup_failed")), node("n2"), node("n3")) == ""
     assert "alarm: quota" in await why_not(node("n1", alarms=("quota",)), node("n2"), node("n3"))
 
 

@@ -326,7 +326,9 @@ def test_a_revocation_that_comes_in_a_snapshot_holds_at_once(pki: Pki) -> None:
         leader.raft._wal.drop_before(leader.machine.flush(), 0)
         cluster.network.heal()
         cluster.until(lambda: away.machine.access.revoked)
-        assert "installing a snapshot" in cast(RecordingLog, away._log).names()
+        assert "installing a snapshot" in {one.event for one in away._log.events}
+        cluster.until(lambda: leader.statistics()["snapshots_sent_total"] == 1)
+        assert away.statistics()["snapshots_installed_total"] == 1
         assert away._env.tls is not None
         assert away._env.tls.trust._revoked == {"thief": 5}
 
