@@ -36,10 +36,10 @@ _SHOWN_MAX: Final = 10  # numbers in a violation
 
 
 class Options(msgspec.Struct, frozen=True):
-    jobs: Annotated[int, option("how many jobs"), msgspec.Meta(ge=100)] = 100_000
-    faults: Annotated[int, option("how many kills and pauses"), msgspec.Meta(ge=0, le=90)] = 40
-    workers: Annotated[int, option("how many worker processes"), msgspec.Meta(ge=2, le=16)] = 3
-    lease_s: Annotated[float, option("the lease of a worker"), msgspec.Meta(ge=1)] = 2.0
+    jobs: Annotated[int, msgspec.Meta(description="how many jobs", ge=100)] = 100_000
+    faults: Annotated[int, msgspec.Meta(description="how many kills and pauses", ge=0, le=90)] = 40
+    workers: Annotated[int, msgspec.Meta(description="how many worker processes", ge=2, le=16)] = 3
+    lease_s: Annotated[float, msgspec.Meta(description="the lease of a worker", ge=1)] = 2.0
     seed: Annotated[int, option("chooses the order of the faults, and their victims")] = 1
 
 

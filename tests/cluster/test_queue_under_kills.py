@@ -12,6 +12,6 @@ class Short(QueueChaos):
 
 
 async def test_each_effect_happens_once_although_a_worker_and_the_leader_are_killed(tmp_path: Path) -> None:
-    campaign = Short(Options(jobs=300, faults=2, workers=2, lease_s=1.0), tmp_path)
+    campaign = Short.parse(Options, ["--jobs=300", "--faults=2", "--workers=2", "--lease-s=1", f"--out={tmp_path}"])
     await campaign.run()
     assert campaign.is_good, campaign.markdown()
