@@ -14,9 +14,11 @@ This module has all public names. The other modules of the package may change wi
 
 from __future__ import annotations
 
+from kvstore.client.arguments import lease_for
 from kvstore.client.client import Client
 from kvstore.client.lease import Lease
 from kvstore.client.lock import Election, Lock
+from kvstore.client.pages import Page
 from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
@@ -83,6 +85,8 @@ from kvstore.protocol.model import (
 from kvstore.system.certificates import Kept
 from kvstore.system.https import accept_tls
 
+__version__ = "0.1.0"
+
 __all__ = [
     "AccessKey",
     "AccessSecret",
@@ -122,6 +126,7 @@ __all__ = [
     "Operation",
     "OperationResult",
     "OutcomeUnknown",
+    "Page",
     "Park",
     "ParkedJob",
     "PeerStatus",
@@ -163,6 +168,7 @@ __all__ = [
     "key_after",
     "key_bytes",
     "key_parts",
+    "lease_for",
     "open_embedded",
     "open_embedded_sync",
     "parse_key",

@@ -22,7 +22,16 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import as_json, check_output, for_people, print_json, print_result, print_table, say, to_bytes
+from kvstore.cli.text import (
+    as_json,
+    check_output,
+    key_for_people,
+    print_json,
+    print_result,
+    print_table,
+    say,
+    to_key,
+)
 from kvstore.client.client import Client
 from kvstore.client.url import VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
@@ -87,9 +96,9 @@ class _Rights:
         retention_s: float | None,
         encoding: str,
     ) -> None:
-        self.read = [to_bytes(prefix, encoding) for prefix in (*read, *read_write)]
-        self.write = [to_bytes(prefix, encoding) for prefix in (*write, *read_write)]
-        self.append = [to_bytes(prefix, encoding) for prefix in append]
+        self.read = [to_key(prefix, encoding) for prefix in (*read, *read_write)]
+        self.write = [to_key(prefix, encoding) for prefix in (*write, *read_write)]
+        self.append = [to_key(prefix, encoding) for prefix in append]
         self.retention_s = retention_s or 0
         if retention_s and not append:
             raise click.UsageError("--retention is about the records of --append: give that too")
@@ -326,7 +335,7 @@ def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     def told(prefixes: tuple[bytes, ...]) -> str:
         if key.admin or b"" in prefixes:
             return "everything"
-        return " ".join(for_people(prefix, encoding) for prefix in prefixes) or "nothing"
+        return " ".join(key_for_people(prefix, encoding) for prefix in prefixes) or "nothing"
 
     ends_ms = max((secret.until_ms for secret in key.secrets), default=0)
     ends = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(ends_ms / 1000))}"

@@ -22,13 +22,13 @@ from kvstore.cli.options import (
 from kvstore.cli.text import (
     as_json,
     for_people,
+    key_for_people,
     print_json,
     print_records,
     print_result,
     say,
-    shown,
     to_bytes,
-    to_text,
+    to_key,
     write_bytes,
 )
 from kvstore.client.client import Client
@@ -72,6 +72,7 @@ def get(
 
     \b
       kvstore get user/1
+      kvstore get '("user", 1)'              a key that is a tuple
       kvstore get logo > logo.png
       kvstore get user/1 --output json       the whole record
 
@@ -79,7 +80,7 @@ def get(
 
     A file or another program gets the bytes of the value as they are. On a terminal, control characters are escaped.
     """
-    name = to_bytes(key, encoding)
+    name = to_key(key, encoding)
     record = connection.call(lambda client: client.get(name, level=level, revision=revision))  # type: ignore[arg-type]
     if record is None:
         if output == "json":
@@ -104,14 +105,18 @@ def get(
 @click.option(
     "--lease", type=Integer(0, model.LEASE_ID_MAX), default=0, help="Delete the key when the lease with this id ends."
 )
+@click.option(
+    "--ttl", type=Integer(1, model.LEASE_TTL_MS_MAX // 1000), metavar="SECONDS", help="Delete the key after this time."
+)
 @encoding_option
 @output_option
 @connection_options
-def put(key: str, value: str, lease: int, encoding: str, output: str, connection: Connection) -> None:
+def put(key: str, value: str, lease: int, ttl: int | None, encoding: str, output: str, connection: Connection) -> None:
     """Set KEY to VALUE.
 
     \b
       kvstore put user/1 Ada
+      kvstore put code/ada 1234 --ttl 60     deleted after a minute
       kvstore put logo - < logo.png          read the value from standard input
       kvstore put -- "$KEY" "$VALUE"         in a script
 
@@ -123,9 +128,11 @@ def put(key: str, value: str, lease: int, encoding: str, output: str, connection
     \b
       printf %s "$VALUE" | kvstore put -- "$KEY" -
     """
-    name = to_bytes(key, encoding)
+    if ttl and lease:
+        raise click.UsageError("give --ttl or --lease, not both")
+    name = to_key(key, encoding)
     data = sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value == "-" else to_bytes(value, encoding)
-    result = connection.call(lambda client: client.put(name, data, lease=lease))
+    result = connection.call(lambda client: client.put(name, data, ttl=ttl, lease=lease))
     print_result(output, {"revision": result.revision}, f"revision {result.revision}")
 
 
@@ -152,7 +159,7 @@ def add(
     A missing key counts as 0. If the sum is out of bounds, or if the value is not a number, nothing changes and the
     exit code is 1.
     """
-    name = to_bytes(key, encoding)
+    name = to_key(key, encoding)
     result = connection.call(lambda client: client.add(name, delta, min=lowest, max=highest))
     print_result(output, as_json(result), str(result.value))
 
@@ -254,6 +261,7 @@ def range_(
       kvstore range order/1 order/5          from order/1 up to, not including, order/5
       kvstore range order/1 ""               from order/1 on
       kvstore range order/ --prefix          all keys that start with order/
+      kvstore range '("order",)' --prefix    all tuples whose first part is "order"
 
     One call lists at most 1 MiB. If there are more keys, standard error says which options to add for the next page. In
     JSON, "more" is then true. Continue with --after and the last key. Add the same --revision, so that all pages show
@@ -261,7 +269,7 @@ def range_(
     """
     first, stop = bounds(key, end, prefix, encoding)
     if after is not None:
-        first, stop = _rest(first, stop, to_bytes(after, encoding), reverse)
+        first, stop = _rest(first, stop, to_key(after, encoding), reverse)
 
     async def read(client: Client) -> model.RangeResult:
         return await client.range(
@@ -278,23 +286,14 @@ def range_(
         return
     if keys_only:
         for record in result.records:
-            say(for_people(record.key, encoding))
+            say(key_for_people(record.key, encoding))
     else:
         print_records(result.records, encoding)
     summary = f"revision {result.revision}, keys: {len(result.records)}"
     if result.more:
-        last = _typed(result.records[-1].key, encoding)
+        last = shlex.quote(key_for_people(result.records[-1].key, encoding))
         summary += f" of at least {result.count}. For the next page, add: --after {last} --revision {result.revision}"
     say(summary, err=True)
-
-
-def _typed(key: bytes, encoding: str) -> str:
-    """Return a key as you would type it in a shell. A key with a zero byte can only be typed with --encoding hex or
-    base64."""
-    if encoding != "utf8":
-        return to_text(key, encoding)[0]
-    text = key.decode("utf-8", "surrogateescape")
-    return shlex.quote(text) if shown(text) == text else "$'" + "".join(f"\\x{byte:02x}" for byte in key) + "'"
 
 
 def _rest(first: bytes, stop: bytes | None, after: bytes, reverse: bool) -> tuple[bytes, bytes]:
@@ -333,12 +332,12 @@ def bounds(key: str | None, end: str | None, prefix: bool, encoding: str) -> tup
     takes them."""
     if key is None:
         return b"", b""
-    first = to_bytes(key, encoding)
+    first = to_key(key, encoding)
     if prefix:
         if end is not None:
             raise click.UsageError("give END or --prefix, not both")
         return first, model.prefix_end(first)
-    return first, None if end is None else to_bytes(end, encoding)
+    return first, None if end is None else to_key(end, encoding)
 
 
 COMMANDS: tuple[click.Command, ...] = (get, put, add, delete, range_, txn)

@@ -15,7 +15,7 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import as_json, for_people, is_output_lost, print_json, print_result, say
+from kvstore.cli.text import as_json, for_people, is_output_lost, key_for_people, print_json, print_result, say
 from kvstore.client.client import Client
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
@@ -127,7 +127,7 @@ async def forget_history(client: Client) -> int:
 
 def _say_event(event: model.Event, encoding: str) -> None:
     kind, colour = ("del", "red") if event.record is None else ("put", "green")
-    text = for_people(event.key, encoding)
+    text = key_for_people(event.key, encoding)
     if event.record is not None:
         text += f" = {for_people(event.record.value, encoding)}"
     if event.prev is not None:

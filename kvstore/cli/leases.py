@@ -7,7 +7,7 @@ import time
 import click
 
 from kvstore.cli.options import Connection, Integer, Number, connection_options, encoding_option, output_option
-from kvstore.cli.text import as_json, check_output, for_people, print_json, print_result, say
+from kvstore.cli.text import as_json, check_output, key_for_people, print_json, print_result, say
 from kvstore.client.client import Client
 from kvstore.client.lease import keep_alive as kept_alive
 from kvstore.protocol import model
@@ -114,7 +114,7 @@ def show(lease: int, keys: bool, encoding: str, output: str, connection: Connect
     left = f"{status.remaining_ms / 1000:.1f} of {status.ttl_ms / 1000:g} s left"
     say(f"lease {lease}: {left}, {status.key_count} records")
     for key in status.keys:
-        say(f"  {for_people(key, encoding)}")
+        say(f"  {key_for_people(key, encoding)}")
 
 
 @group.command(name="list")

@@ -252,6 +252,6 @@ def encoding_option(command: F) -> F:
         type=click.Choice(["utf8", "hex", "base64"]),
         default="utf8",
         show_default=True,
-        help="How you write keys and values, and how they are printed. With utf8, other bytes are printed as \\xff, "
-        "and as base64 in JSON.",
+        help="How you write keys and values, and how they are printed. With utf8, a key may also be a tuple, as in "
+        '("user", 1), or bytes, as in b"\\xff". Other bytes are printed as \\xff, and as base64 in JSON.',
     )(command)

@@ -22,6 +22,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from kvstore.protocol.keys import parse_key, show_key
 from kvstore.protocol.model import Record
 
 # Categories of characters that could control a terminal: control and format characters (Cc, Cf: escape sequences, text
@@ -30,6 +31,7 @@ from kvstore.protocol.model import Record
 _STEERING = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 _JOINERS = "\u200c\u200d"
 _NOT_ASCII_TEXT = re.compile(r"[^ -~]")
+_KEY_FIELDS = frozenset({"key", "keys", "prefix", "read", "write", "append"})
 _ERASE_LINE = "\r\x1b[K"
 # The exit codes.
 REFUSED, UNAVAILABLE, OUTCOME_UNKNOWN, STARTUP, INTERNAL, INTERRUPTED = 1, 3, 4, 5, 70, 130
@@ -79,6 +81,25 @@ def to_bytes(text: str, encoding: str) -> bytes:
         return bytes.fromhex(text) if encoding == "hex" else base64.b64decode(text, validate=True)
     except (ValueError, binascii.Error) as error:
         raise click.BadParameter(f"{text!r} is not {encoding}: {error}") from None
+
+
+def to_key(text: str, encoding: str) -> bytes:
+    """Return the key or prefix in an argument, which may be a tuple. Raises `click.BadParameter`."""
+    try:
+        return parse_key(text) if encoding == "utf8" else to_bytes(text, encoding)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def key_for_people(key: bytes, encoding: str) -> str:
+    """Return a key as text for a person, which `to_key` reads back."""
+    return show_key(key) if encoding == "utf8" else to_text(key, encoding)[0]
+
+
+def _key_to_text(key: bytes, encoding: str) -> tuple[str, str]:
+    """Do the same as `to_text` for a key. With UTF-8, a tuple is written as for people, and its encoding is "tuple"."""
+    text = key_for_people(key, encoding)
+    return (text, "tuple") if text.startswith("(") else to_text(key, encoding)
 
 
 def to_text(data: bytes, encoding: str) -> tuple[str, str]:
@@ -134,20 +155,22 @@ def _print(data: str | bytes, *, err: bool = False, end: bool = True) -> None:
             _Output.failure = error
 
 
-def as_json(data: object, encoding: str = "utf8") -> Any:
+def as_json(data: object, encoding: str = "utf8", field: str = "") -> Any:
     """Return data for a JSON document. A struct becomes an object. Bytes become text, and the object also says in which
-    encoding: `key` comes with `key_encoding`."""
+    encoding: `key` comes with `key_encoding`. `field` is the name that the data has in its struct."""
     if isinstance(data, bytes):
-        return to_text(data, encoding)[0]
+        return (_key_to_text if field in _KEY_FIELDS else to_text)(data, encoding)[0]
     if isinstance(data, tuple):
-        return [as_json(part, encoding) for part in data]
+        return [as_json(part, encoding, field) for part in data]
     if not isinstance(data, Struct):
         return data
     document = {}
-    for field, value in asdict(data).items():
-        document[field] = as_json(value, encoding)
+    for name, value in asdict(data).items():
         if isinstance(value, bytes):
-            document[f"{field}_encoding"] = to_text(value, encoding)[1]
+            convert = _key_to_text if name in _KEY_FIELDS else to_text
+            document[name], document[f"{name}_encoding"] = convert(value, encoding)
+        else:
+            document[name] = as_json(value, encoding, name)
     return document
 
 
@@ -217,7 +240,7 @@ def print_records(records: Iterable[Record], encoding: str) -> None:
     print_table(
         ("key", "revision", "version", "value"),
         [
-            (for_people(r.key, encoding), str(r.mod_revision), str(r.version), for_people(r.value, encoding))
+            (key_for_people(r.key, encoding), str(r.mod_revision), str(r.version), for_people(r.value, encoding))
             for r in records
         ],
     )

@@ -12,7 +12,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore.cli.text import as_json, for_people
+from kvstore.cli.text import as_json, for_people, key_for_people
+from kvstore.client.arguments import lease_of
 from kvstore.protocol import model
 
 HELP = """Run several operations as one atomic transaction.
@@ -37,9 +38,9 @@ order yet:
 
 \b
 The operations and their fields:
-  put      key, value, lease, prev
+  put      key, value, ttl, lease, prev
   add      key, delta, min, max
-  append   prefix, value, lease
+  append   prefix, value, ttl, lease
   delete   start, end, prev
   range    start, end, limit, revision, keys_only, count_only, reverse
   txn      compare, success, failure
@@ -51,8 +52,8 @@ A condition has these fields:
   relation   ==, !=, < or >
   operand    a value for the target "value", otherwise a number
 
-Keys and values are strings, or {"base64": "…"} for other bytes. Without "end", "start" is one key. An "end" of ""
-means: no upper bound.
+Keys and values are strings, or {"base64": "…"} for other bytes. A key that is a tuple is a list: ["order", 7].
+Without "end", "start" is one key. An "end" of "" means: no upper bound. "ttl" is in seconds.
 """
 
 
@@ -61,24 +62,26 @@ class Base64(Struct, forbid_unknown_fields=True):
 
 
 Text = Union[str, Base64]
+Key = Union[Text, list[Union[Text, int]]]
 
 
 class _Put(Struct, forbid_unknown_fields=True):
-    key: Text
+    key: Key
     value: Text
+    ttl: float | None = None
     lease: int = 0
     prev: bool = False
 
 
 class _Delete(Struct, forbid_unknown_fields=True):
-    start: Text
-    end: Text | None = None
+    start: Key
+    end: Key | None = None
     prev: bool = False
 
 
 class _Range(Struct, forbid_unknown_fields=True):
-    start: Text
-    end: Text | None = None
+    start: Key
+    end: Key | None = None
     limit: int = 0
     revision: int = 0
     keys_only: bool = False
@@ -87,24 +90,25 @@ class _Range(Struct, forbid_unknown_fields=True):
 
 
 class _Add(Struct, forbid_unknown_fields=True):
-    key: Text
+    key: Key
     delta: int
     min: int | None = None
     max: int | None = None
 
 
 class _Append(Struct, forbid_unknown_fields=True):
-    prefix: Text
+    prefix: Key
     value: Text
+    ttl: float | None = None
     lease: int = 0
 
 
 class _Compare(Struct, forbid_unknown_fields=True):
-    key: Text
+    key: Key
     target: str
     relation: str
     operand: int | str | Base64
-    end: Text | None = None
+    end: Key | None = None
 
 
 class _Operation(Struct, forbid_unknown_fields=True):
@@ -146,7 +150,7 @@ def parse(text: bytes) -> model.Txn:
         given = msgspec.json.decode(text, type=_Txn)
         json.loads(text, object_pairs_hook=_check_names)
         return _txn(given)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, RecursionError, ValueError) as error:
         raise click.UsageError(f"not a valid transaction: {error}") from None
 
 
@@ -172,7 +176,10 @@ def _operation(given: _Operation) -> model.Operation:
     ((name, fields),) = named.items()
     if isinstance(fields, _Txn):
         return _txn(fields)
-    return _OPERATIONS[name](**{field: _bytes(value) for field, value in asdict(fields).items()})
+    arguments = {field: _bytes(value) for field, value in asdict(fields).items()}
+    if "ttl" in arguments:
+        arguments["lease"] = lease_of(arguments["lease"], arguments.pop("ttl"))
+    return _OPERATIONS[name](**arguments)
 
 
 def _compare(given: _Compare) -> model.Compare:
@@ -185,9 +192,9 @@ def _compare(given: _Compare) -> model.Compare:
 
 
 def _bytes(given: Any) -> Any:
-    """Return a text as bytes, and everything else as it is."""
-    if isinstance(given, str):
-        return given.encode()
+    """Return base64 as bytes, a list as a tuple, and everything else as it is."""
+    if isinstance(given, list):
+        return tuple(map(_bytes, given))
     if not isinstance(given, Base64):
         return given
     try:
@@ -217,13 +224,13 @@ def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> 
         elif isinstance(part, model.RangeResult):
             lines.append(f"{indent}range: {part.count}")
             lines.extend(
-                f"{indent}  {for_people(record.key, encoding)} = {for_people(record.value, encoding)}"
+                f"{indent}  {key_for_people(record.key, encoding)} = {for_people(record.value, encoding)}"
                 for record in part.records
             )
         elif isinstance(part, model.AddResult):
             lines.append(f"{indent}add: now {part.value}")
         elif isinstance(part, model.AppendResult):
-            lines.append(f"{indent}append: {for_people(part.key, encoding)}")
+            lines.append(f"{indent}append: {key_for_people(part.key, encoding)}")
         else:
             lines.append(
                 f"{indent}delete: {part.deleted}" if isinstance(part, model.DeleteResult) else f"{indent}put: done"

@@ -33,11 +33,11 @@ def bounds(start: Key, end: Key | None, prefix: Key | None) -> tuple[bytes, byte
     return start, end
 
 
-def checked_keys(name: str, keys: Iterable[Key]) -> list[Key]:
-    """Return several keys as a list. A single key is refused: its letters or parts would silently count as keys."""
+def checked_keys(name: str, keys: Iterable[Key]) -> list[bytes]:
+    """Return several keys as bytes. A single key is refused: its letters or parts would silently count as keys."""
     if isinstance(keys, (str, bytes)) or (isinstance(keys, tuple) and not all(type(key) is bytes for key in keys)):
         raise TypeError(f'{name} must be a list, such as ["a", ("b", 1)]; a {type(keys).__name__} is a single key')
-    return list(keys)
+    return [key_bytes(key) for key in keys]
 
 
 def checked_timeout(timeout: float) -> float:
@@ -48,13 +48,34 @@ def checked_timeout(timeout: float) -> float:
     return timeout
 
 
-def ttl_ms(ttl_s: float) -> int:
+def ttl_ms(ttl_s: float, name: str = "ttl_s") -> int:
     """Return a lease's time to live in whole milliseconds."""
-    _check_number("ttl_s", ttl_s)
+    _check_number(name, ttl_s)
     if not LEASE_TTL_MS_MIN <= ttl_s * 1000 <= LEASE_TTL_MS_MAX:
         least_s, most_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
         raise ValueError(f"a lease must live at least {least_s:g} and at most {most_s:.0f} seconds, not {ttl_s!r}")
     return round(ttl_s * 1000)
+
+
+def lease_for(ttl: float) -> int:
+    """Return a `lease` for `Put` and `Append` with which the record is deleted after `ttl` seconds. See `Client.put`.
+
+        await kv.txn(success=[kvstore.Put("code/ada", "1234", lease=kvstore.lease_for(60))])
+
+    Raises `ValueError` if that is less than a second, or more than ten years.
+    """
+    return -ttl_ms(ttl, "ttl")
+
+
+def lease_of(lease: int, ttl: float | None) -> int:
+    """Return the `lease` of an operation for the arguments `lease` and `ttl` of a call."""
+    if type(lease) is not int:
+        check_int("lease", lease)
+    if ttl is None:
+        return lease
+    if lease:
+        raise ValueError("give either ttl or lease, not both")
+    return lease_for(ttl)
 
 
 def checked_wait(wait_s: float | None) -> float | None:

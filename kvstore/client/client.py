@@ -16,14 +16,14 @@ import logging
 import os
 import random
 from asyncio import get_running_loop
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager
 from inspect import isawaitable
 from typing import Literal, TypeVar, cast
 
 from msgspec.structs import asdict
 
-from kvstore.client.arguments import bounds, check_int, checked_keys, checked_timeout, ttl_ms
+from kvstore.client.arguments import bounds, check_int, checked_keys, checked_timeout, lease_of, ttl_ms
 from kvstore.client.call import AdminCall, Call, ReadCall
 from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.connection import Connector
@@ -31,6 +31,7 @@ from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
+from kvstore.client.pages import Page, cursor_after, page_bounds
 from kvstore.client.pool import Route
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import TypedQueue
@@ -112,6 +113,8 @@ TRANSACTION_ATTEMPTS = 32
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
 # A thousand small records take some 100 KiB. A page of large ones is cut at the limit of a result, 1 MiB.
 SCAN_PAGE_RECORDS = 1000
+PAGE_RECORDS = 100  # as many as a person looks through
+_KEYS_AT_ONCE = 256  # this many of the longest keys fit into a request
 
 _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
@@ -132,6 +135,8 @@ class Client:
     - It ends within `timeout` seconds. If the call has no `timeout`, the client's `timeout_s` counts.
     - Its errors say what you can do. `Refused`: nothing changed, and the same call would fail again. `Unavailable`:
       nothing changed, and the call may succeed later. `OutcomeUnknown`: the write took effect once, or not at all.
+    - A key or prefix is bytes, text, or a tuple such as `("user", 1)`. A value is bytes or text. Records come back with
+      bytes: `record.parts` is the key as a tuple, and `record.text` is the value as text.
     - If an argument has a wrong type or value, it raises `TypeError` or `ValueError`, and sends nothing.
     - The client repeats a request by itself if a node fails. A write never takes effect twice.
     - You can cancel it. A write that was already sent may still take effect.
@@ -220,20 +225,29 @@ class Client:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     async def put(
-        self, key: Key, value: Value, *, lease: int = 0, prev: bool = False, timeout: float | None = None
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | None = None,
+        lease: int = 0,
+        prev: bool = False,
+        timeout: float | None = None,
     ) -> PutResult:
         """Set `key` to `value`. Returns the new `revision`.
 
-            await kv.put(b"user/1", b"Ada")
+            await kv.put(("user", 1), "Ada")
+            await kv.put(("session", "ab12"), "Ada", ttl=60)  # deleted after a minute
 
-        - `lease`: the id of a lease. The record is deleted when that lease ends. Without it, the record stays, even if
-          it was under a lease before.
+        - `ttl`: delete the record after this many seconds, at least 1. It is never deleted earlier. It can be read for
+          about two seconds longer, plus a thousandth of `ttl`. Each put begins the time anew.
+        - `lease`: the id of a lease. The record is deleted when that lease ends. Without `ttl` and `lease`, the record
+          stays, even if it had one of them before. `lease=record.lease` keeps the end that a record has.
         - `prev`: also return the record as it was before, or `None` if there was none.
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
-        check_int("lease", lease)
-        return expect(await self._write(Put(key, value, lease, prev), timeout), PutResult)
+        return expect(await self._write(Put(key, value, lease_of(lease, ttl), prev), timeout), PutResult)
 
     async def delete(
         self, key: Key, end: Key | None = None, *, prev: bool = False, timeout: float | None = None
@@ -281,19 +295,22 @@ class Client:
                 check_int(name, number)
         return expect(await self._write(Add(key, delta, min, max), timeout), AddResult)
 
-    async def append(self, prefix: Key, value: Value, *, lease: int = 0, timeout: float | None = None) -> AppendResult:
+    async def append(
+        self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
+    ) -> AppendResult:
         """Create a record whose key is `prefix` and the revision of this write. Returns the `key` and the `revision`.
 
-            result = await kv.append(b"log/", b"opened")
-            print(result.key)  # b"log/0000000000000000042-0000"
+            result = await kv.append(("log", "ada"), "opened")
+            print(result.parts)  # ("log", "ada", Position(revision=42, number=0))
+            result = await kv.append("log/", "opened")
+            print(result.key)  # b"log/0000000000000000043-0000"
 
-        A later write always gets a greater key. So a reader who goes on at `key_after(last)` misses no record. `lease`
-        is the same as in `put`.
+        A later write always gets a greater key. So a reader who goes on at `key_after(last)` misses no record. `ttl`
+        and `lease` are the same as in `put`.
 
         Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
         """
-        check_int("lease", lease)
-        return expect(await self._write(Append(prefix, value, lease), timeout), AppendResult)
+        return expect(await self._write(Append(prefix, value, lease_of(lease, ttl)), timeout), AppendResult)
 
     async def txn(
         self,
@@ -496,6 +513,36 @@ class Client:
         records = expect(result, RangeResult).records
         return records[0] if records else None
 
+    async def get_many(
+        self, keys: Iterable[Key], *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
+    ) -> list[Record | None]:
+        """Return the records of several keys, all as they were at one revision. A missing one is `None`.
+
+            ada, bob = await kv.get_many([("account", "ada"), ("account", "bob")])
+
+        The result is in the order of `keys`. More than 256 keys or 1 MiB take several requests, and `timeout` is for
+        each of them. The other arguments and the errors are those of `get`.
+        """
+        wanted = checked_keys("keys", keys)
+        check_int("revision", revision)
+        ask, whom = _level(level)
+        found: list[Record | None] = []
+        at_once = _KEYS_AT_ONCE
+        while len(found) < len(wanted):
+            reads = tuple([Range(key, None, 0, revision) for key in wanted[len(found) : len(found) + at_once]])
+            try:
+                result = expect(await self._read(Txn((), reads), ask, revision, timeout, whom), TxnResult)
+            except Refused as refusal:
+                if refusal.code != "result_too_large" or len(reads) == 1:
+                    raise
+                at_once = len(reads) // 2
+                continue
+            found += [part.records[0] if part.records else None for part in result.ranges]
+            if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
+                return [None] * len(wanted)
+            revision, ask, whom = revision or result.revision, codec.ReadLevel.LOCAL, Route.ANY  # as in `_read_at`
+        return found
+
     async def range(
         self,
         start: Key = b"",
@@ -585,6 +632,41 @@ class Client:
             start, end = (start, last) if reverse else (key_after(last), end)
             request = Range(start, end, page_records, at, bool(keys_only), False, bool(reverse))
             page = await self._read_at(request, timeout)
+
+    async def page(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        limit: int = PAGE_RECORDS,
+        keys_only: bool = False,
+        reverse: bool = False,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> Page[Record]:
+        """Return at most `limit` records of a prefix, and a `cursor` for the next page. It is `None` on the last page.
+
+            page = await kv.page(("orders", "ada"), limit=20)
+            page = await kv.page(("orders", "ada"), limit=20, cursor=page.cursor)
+
+        A cursor is text that fits into a URL, and it never expires. It may come from a stranger: no cursor leads out of
+        the prefix. It is not encrypted, and has the last key of the page without the prefix.
+
+        Each page shows the store as it is now. A record that exists all the time is on exactly one page. A page also
+        ends at 1 MiB. The other arguments are those of `range`.
+
+        Raises `ValueError` if the cursor is damaged, or comes from another prefix or order.
+        """
+        prefix, reverse = key_bytes(prefix, "prefix"), bool(reverse)
+        check_int("limit", limit)
+        if limit < 1:
+            raise ValueError("limit must be at least 1")
+        start, end = page_bounds(prefix, cursor, reverse)
+        found = await self.range(
+            start, end, limit=limit, keys_only=keys_only, reverse=reverse, level=level, timeout=timeout
+        )
+        following = cursor_after(prefix, found.records[-1].key, reverse) if found.more else None
+        return Page(found.records, following, found.revision)
 
     async def digest(
         self,
@@ -1196,4 +1278,4 @@ def _with_append(request: SetAccess, append: Collection[Key] | None, retention_s
 
 
 def _prefixes(prefixes: Collection[Key]) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys([key_bytes(prefix, "prefix") for prefix in checked_keys("prefixes", prefixes)]))
+    return tuple(dict.fromkeys(checked_keys("prefixes", prefixes)))

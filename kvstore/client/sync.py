@@ -384,6 +384,8 @@ class SyncClient:
     txn = _blocking(Client.txn)
     compact = _blocking(Client.compact)
     get = _blocking(Client.get)
+    get_many = _blocking(Client.get_many)
+    page = _blocking(Client.page)
     range = _blocking(Client.range)
     scan = _iterating(Client.scan)
     digest = _blocking(Client.digest)
@@ -645,6 +647,7 @@ class SyncTransaction(_Part[Transaction]):
     add = _noting(Transaction.add)
     append = _noting(Transaction.append)
     get = _blocking(Transaction.get)
+    get_many = _blocking(Transaction.get_many)
     range = _blocking(Transaction.range)
     delete_range = _blocking(Transaction.delete_range)
 

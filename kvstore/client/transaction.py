@@ -24,13 +24,14 @@ an `add` needs no condition and has no conflicts.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.client.arguments import bounds, check_int
+from kvstore.client.arguments import bounds, check_int, checked_keys, lease_of
 from kvstore.client.blocks import AsyncBlock
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import InternalError, Refused
@@ -132,6 +133,19 @@ class Transaction(AsyncBlock):
         write = self._writes.get(key)
         return base if not isinstance(write, Add) else _as_added(write, base)
 
+    async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
+        """Return what `get` returns for each of the keys, in their order. The reads are sent together."""
+        wanted = checked_keys("keys", keys)
+        found: list[Record | None] = []
+        while len(found) < len(wanted):
+            at_once = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read decides R
+            reads = map(self.get, wanted[len(found) : len(found) + at_once])
+            for record in await asyncio.gather(*reads, return_exceptions=True):  # no read goes on after an error
+                if isinstance(record, BaseException):
+                    raise record
+                found.append(record)
+        return found
+
     async def range(
         self,
         start: Key = b"",
@@ -166,11 +180,10 @@ class Transaction(AsyncBlock):
 
     # --- writes: kept here until the commit ---------------------------------------------------------------------------
 
-    def put(self, key: Key, value: Value, *, lease: int = 0) -> None:
-        """Set `key` to `value` at the commit. The record is deleted when the lease with the id `lease` ends, if there
-        is one."""
+    def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
+        """Set `key` to `value` at the commit. `ttl` and `lease` are those of `Client.put`."""
         self._check_open()
-        self._write(Put(key, value, lease))
+        self._write(Put(key, value, lease_of(lease, ttl)))
 
     def delete(self, key: Key) -> None:
         """Delete one key at the commit. If it is not there, nothing happens."""
@@ -215,7 +228,7 @@ class Transaction(AsyncBlock):
                 _as_added(added, self._known(key))
             self._write(added)
 
-    def append(self, prefix: Key, value: Value, *, lease: int = 0) -> None:
+    def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Create a record at the commit, whose key is `prefix` and the revision of the commit. See `Client.append`.
 
         This never conflicts with other clients. The reads of this transaction do not see the record. After the commit,
@@ -223,7 +236,7 @@ class Transaction(AsyncBlock):
         """
         self._check_open()
         self._check_room()
-        self._appends.append(Append(prefix, value, lease))
+        self._appends.append(Append(prefix, value, lease_of(lease, ttl)))
 
     # --- life ---------------------------------------------------------------------------------------------------------
 

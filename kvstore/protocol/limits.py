@@ -228,6 +228,11 @@ def _check_commands(request: RunCommands) -> None:
             raise Refused(f"a database has a number from 0 to {model.DATABASES - 1}")
 
 
+def _check_lease_of_record(lease: int, path: tuple[int, ...]) -> None:
+    if not model.LEASE_TTL_MS_MIN <= -lease <= model.LEASE_TTL_MS_MAX:  # otherwise it is a time to live
+        _check_lease(lease, 0, path)
+
+
 def _check_lease(lease: int, least: int, path: tuple[int, ...] = ()) -> None:
     if not least <= lease <= model.LEASE_ID_MAX:
         raise Refused(
@@ -339,7 +344,7 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     if kind is Put or kind is Append:
         _check_key(operation.key if kind is Put else _appended_key(operation.prefix), path)  # type: ignore[union-attr]
         if operation.lease:  # type: ignore[union-attr]
-            _check_lease(operation.lease, 0, path)  # type: ignore[union-attr]
+            _check_lease_of_record(operation.lease, path)  # type: ignore[union-attr]
         size = len(operation.value)  # type: ignore[union-attr]
         if size > model.VALUE_BYTES_MAX:
             raise Refused(

@@ -199,7 +199,10 @@ class AccessKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 class Put(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=1):
     """Set `key` to `value`. `lease` is the lease that the record is under (0: none). With `prev`, the result has the
-    old record."""
+    old record.
+
+    A `lease` below 0 is a time to live, in milliseconds without the sign. `lease_for(60)` returns such a number.
+    """
 
     key: bytes
     value: bytes
@@ -302,7 +305,7 @@ class Add(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
 
 
 class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
-    """Create a record with `value`, under `lease` (0: none). The store chooses its key: `prefix`, the revision of the
+    """Create a record with `value`, under `lease` as in `Put`. The store chooses its key: `prefix`, the revision of the
     transaction, and the number of appends that the transaction has done before (`append_key`). So the keys of one
     prefix sort in the order of their commits.
 
@@ -368,8 +371,9 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     def __post_init__(self) -> None:
         if type(self.key) is not bytes or self.end is not None:
             _encode_range(self, "key")
-        if isinstance(self.operand, str):
-            force_setattr(self, "operand", value_bytes(self.operand, "operand"))
+        operand: object = self.operand
+        if isinstance(operand, str):
+            force_setattr(self, "operand", value_bytes(operand, "operand"))
 
 
 def _encode_range(part: Delete | Range | Compare, start: str) -> None:

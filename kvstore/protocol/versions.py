@@ -16,6 +16,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | certificates can be revoked; a lease is renewed only with the right to write its records |
 | 8 | the right to append only; the operation `Append`; a recovery skips revisions and ids of leases |
 | 9 | the cluster knows the time of its last backup |
+| | a time to live in `Put` and `Append` |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -37,13 +38,14 @@ WITH_WORK = 7
 WITH_REVOCATION = 7
 WITH_APPEND = 8
 WITH_BACKUP_NOTES = 9
+WITH_TTL = 9
 _SINCE: dict[type, int] = {
     model.RevokeCertificates: WITH_REVOCATION,
     model.SetAppendAccess: WITH_APPEND,
     model.Append: WITH_APPEND,
     model.NoteBackup: WITH_BACKUP_NOTES,
 }
-NEWEST_NEED = max(_SINCE.values())
+NEWEST_NEED = max(WITH_TTL, *_SINCE.values())
 """No request needs a newer version than this one."""
 
 
@@ -51,6 +53,8 @@ def needed_by(mutation: model.Mutation) -> int:
     """Return the version that a cluster must have for this request."""
     if isinstance(mutation, model.Txn):
         return max(map(needed_by, (*mutation.success, *mutation.failure)), default=OLDEST)
+    if isinstance(mutation, (model.Put, model.Append)) and mutation.lease < 0:
+        return WITH_TTL
     return _SINCE.get(type(mutation), OLDEST)
 
 

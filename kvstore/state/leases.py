@@ -15,6 +15,16 @@ neither shortens nor renews it. While a whole cluster is down, log time stands s
 - The entry that is being applied collects its changes in `LeaseChanges`. They come into `Leases` when the storage has
   taken them.
 
+Records with a time to live of their own (`put(key, value, ttl=60)`) are under **shared leases**. The store grants these
+itself, one for all records that end at about the same time. So a million such records need only a few leases, and a
+record that is written again and again leaves none behind for each write.
+
+- The end of a record is rounded up to a step: a second, or at most a thousandth of its time to live. So there are
+  about 21,000 ends at most, whatever clients ask for.
+- The id of a shared lease is made of its end and a slot. If the lease in a slot is full, the next bit of the revision
+  chooses one of two further slots. So a write tries few slots, however many leases are full.
+- A shared lease belongs to no access key. Nobody can keep or revoke it, because that would affect records of others.
+
 There are at most `LEASES_MAX` leases. Each has at most `model.LEASE_KEYS_MAX` records and `model.LEASE_BYTES_MAX`
 bytes, because one entry has to delete them all. Each access key has a share of the leases (`kvstore/shares.py`).
 
@@ -55,6 +65,11 @@ LEASES_MAX = 500_000
 # proposes the next one at once.
 EXPIRED_RECORDS_PER_ENTRY_MAX = 4096
 EXPIRED_PER_ENTRY_MAX = 4096
+# The ids of shared leases have 34 bits for their end in seconds, and 18 for the slot. The slots have room for two
+# thousand million records. No other id that the store chooses gets this high within ten thousand restores.
+_SLOT_BITS, _END_BITS = 18, 34
+SHARED_IDS = range(0x7F << 56, (0x7F << 56) + (1 << _END_BITS + _SLOT_BITS))
+_STEPS_IN_TTL = 1024
 
 # The largest size of a key in a result, without its own bytes.
 _KEY_OVERHEAD_BYTES = 5
@@ -253,34 +268,53 @@ class LeaseChanges:
             )
 
     def check_bytes(self, lease_id: int, more_bytes: int, get: Callable[[bytes], bytes | None]) -> None:
-        """Raise `Refused(lease_full)` if the lease's records cannot grow by `more_bytes`.
-
-        `get` returns a packed record. The first call after a start reads all records of the lease.
-        """
-        if more_bytes <= 0:
-            return
-        lease = self.need(lease_id)
-        if lease.size_bytes < 0:
-            lease = self._own(lease_id)
-            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in paced(self.keys_of(lease_id), 5))
-        if lease.size_bytes + more_bytes > model.LEASE_BYTES_MAX:
+        """Raise `Refused(lease_full)` if the lease's records cannot grow by `more_bytes`. See `size_of`."""
+        if more_bytes > 0 and self.size_of(lease_id, get) + more_bytes > model.LEASE_BYTES_MAX:
             raise Refused(
                 f"lease {lease_id} would have more than {model.LEASE_BYTES_MAX} bytes of records; use another one",
                 code="lease_full",
             )
+
+    def size_of(self, lease_id: int, get: Callable[[bytes], bytes | None]) -> int:
+        """Return the bytes of a lease's records with their keys.
+
+        `get` returns a packed record. The first call after a start reads all records of the lease.
+        """
+        lease = self.need(lease_id)
+        if lease.size_bytes < 0:
+            lease = self._own(lease_id)
+            lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in paced(self.keys_of(lease_id), 5))
+        return lease.size_bytes
 
     def grant(self, lease_id: int, ttl_ms: int, now_ms: int, has_share: bool) -> None:
         """Add a lease. With `has_share`, the client may use only its share. Raises `Refused`: `lease_exists`,
         `too_many_leases`."""
         if self.find(lease_id) is not None:
             raise Refused(f"there is a lease {lease_id} already", code="lease_exists")
-        if self.count >= LEASES_MAX:
-            raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
+        self.check_count(1)
         if has_share and not self._usage.allows(LEASES_MAX, self.rights.number):
             raise Refused(f"{self.rights.name} has its share of all leases; end some first", code="too_many_leases")
-        self.changed[lease_id] = Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number)
-        self.granted.add(lease_id)
-        self._count(self.rights.number, 1)
+        self.add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number))
+
+    def check_count(self, more: int) -> None:
+        """Raise `Refused(too_many_leases)` if there is no room for `more` further leases."""
+        if self.count + more > LEASES_MAX:
+            raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
+
+    def add(self, lease: Lease) -> None:
+        """Add a new lease, without any check."""
+        self.changed[lease.id] = lease
+        self.granted.add(lease.id)
+        self._count(lease.owner, 1)
+
+    def check_not_shared(self, lease_id: int) -> None:
+        """Raise `Refused` if a client wants to grant, keep or revoke a shared lease."""
+        lease = self.find(lease_id)
+        if lease_id in SHARED_IDS and (lease is None or not lease.owner):
+            raise Refused(
+                f"the id {lease_id} is for records with a ttl, which share their leases: put the record again or "
+                "delete it, and grant leases with other ids"
+            )
 
     def _count(self, owner: int, more: int) -> None:
         if self._usage is self._base.usage:
@@ -289,7 +323,8 @@ class LeaseChanges:
         self.count += more
 
     def check_append(self, before: bytes | None, lease_id: int) -> None:
-        """Check a put below a prefix where the client may only append. `before` is the record that it would replace.
+        """Check a put below a prefix where the client may only append. `before` is the record that it would replace,
+        and `lease_id` is that of the `Put`.
 
         Raises `Refused`: `record_exists`, `lease_not_found`, or `access_denied` if the lease could end too early.
         """
@@ -298,7 +333,13 @@ class LeaseChanges:
             raise Refused(f"this record exists, and {name} may only append here: use a new key", code="record_exists")
         if not retention_ms:
             raise Refused(f"{name} may only append here, and has no retention: use no lease", code="access_denied")
-        if self.need_own(lease_id).deadline_ms < self.now_ms + retention_ms:
+        if lease_id < 0:
+            if -lease_id < retention_ms:
+                raise Refused(
+                    f"{name} may only append here, and has a retention of {retention_ms} ms: use at least that ttl",
+                    code="access_denied",
+                )
+        elif self.need_own(lease_id).deadline_ms < self.now_ms + retention_ms:
             raise Refused(
                 f"{name} may only append here, and lease {lease_id} ends within its retention of {retention_ms} ms: "
                 "use a lease that lasts longer",
@@ -386,13 +427,14 @@ class LeaseChanges:
 class LeaseMoves:
     """The records that one request moves between leases. It checks the limits before anything is changed."""
 
-    __slots__ = ("_changes", "_get", "_moved")
+    __slots__ = ("_changes", "_get", "_moved", "_new")
 
     def __init__(self, changes: LeaseChanges, get: Callable[[bytes], bytes | None]) -> None:
         """`get` returns a packed record as it was before the request."""
         self._changes = changes
         self._get = get
         self._moved: dict[int, tuple[int, int]] = {}  # lease -> how many records and bytes it gets
+        self._new: dict[int, Lease] = {}  # the shared leases that the request needs
 
     def write(self, key: bytes, before: bytes | None, lease: int, size_bytes: int) -> None:
         """Note that the record `before` is replaced by one of `size_bytes` under `lease` (0: no lease, or deleted).
@@ -409,6 +451,45 @@ class LeaseMoves:
             elif not self._changes.rights.reads.hold(key, None):
                 self._changes.need_own(lease)  # otherwise the refusal would say whether the record is under the lease
             self._changes.check_bytes(lease, more_bytes, self._get)
+
+    def write_for(self, key: bytes, before: bytes | None, ttl_ms: int, size_bytes: int, revision: int) -> int:
+        """Do the same as `write` for a record with a time to live. Returns the id of its shared lease.
+
+        Raises `Refused`: `too_many_leases`, `lease_full`.
+        """
+        self.write(key, before, 0, 0)
+        changes, size_bytes = self._changes, len(key) + size_bytes
+        step_s = 1 << (ttl_ms // (2000 * _STEPS_IN_TTL)).bit_length()
+        end_s = -(-(changes.now_ms + ttl_ms) // (1000 * step_s)) * step_s
+        first_id = SHARED_IDS.start + (end_s % (1 << _END_BITS) << _SLOT_BITS)
+        for bits in range(_SLOT_BITS):
+            lease_id = first_id + (1 << bits) + revision % (1 << bits)
+            if lease_id not in self._new and changes.find(lease_id) is None:
+                changes.check_count(len(self._new) + 1)
+                self._new[lease_id] = Lease(lease_id, ttl_ms, 1000 * end_s, {}, 0)
+            # A new lease has room, because all records of one request fit into a lease.
+            if lease_id in self._new or self._has_room(lease_id, 1000 * end_s, size_bytes):
+                self._move(lease_id, 1, size_bytes)
+                return lease_id
+        raise Refused("too many records end at this time; try again, or use another ttl", code="lease_full")
+
+    def finish(self) -> None:
+        """Grant the new shared leases. Call it when the request cannot be refused any more, before its writes."""
+        for lease in self._new.values():
+            self._changes.add(lease)
+
+    def _has_room(self, lease_id: int, deadline_ms: int, size_bytes: int) -> bool:
+        """Return whether this is a shared lease with this deadline that can take one more record."""
+        changes = self._changes
+        lease = changes.need(lease_id)
+        records, more_bytes = self._moved.get(lease_id, (0, 0))
+        # A lease from a backup, or from before version 9, may have the id and another deadline.
+        if lease.owner or lease.deadline_ms != deadline_ms:
+            return False
+        return (
+            changes.count_of(lease_id) + records < model.LEASE_KEYS_MAX
+            and changes.size_of(lease_id, self._get) + more_bytes + size_bytes <= model.LEASE_BYTES_MAX
+        )
 
     def _move(self, lease: int, records: int, size_bytes: int) -> tuple[int, int]:
         known_records, known_bytes = self._moved.get(lease, (0, 0))

@@ -446,6 +446,8 @@ class Machine:
     def _change_leases(self, view: Overlay, at: int, request: model.Mutation) -> LeaseResult | DoneResult:
         now_ms = self._sessions.now_ms
         view.budget.next_request()
+        if view.rules >= versions.WITH_TTL and isinstance(request, (GrantLease, KeepLease, RevokeLease)):
+            view.leases.check_not_shared(request.lease)
         if isinstance(request, GrantLease):
             lease_id = request.lease or _index_for_ids(view, self._position.index + 1) << POSITION_BITS | at
             # A client may have chosen this id, or a lease of a restored backup may have it.

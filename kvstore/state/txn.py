@@ -87,14 +87,14 @@ def execute(view: Overlay, request: Operation) -> bytes:
     """
     kind = type(request)
     try:
-        if kind is Put:
+        if kind is Put and request.lease >= 0:  # type: ignore[union-attr]
             return _encode(_put_alone(view, request))  # type: ignore[arg-type]
         view.budget.next_request()
         if kind is Txn:
             return _transaction(view, request)  # type: ignore[arg-type]
         if kind is Range:
             return _encode(read_range(view, request, None))  # type: ignore[arg-type]
-        # A Delete, Add or Append of its own is executed as a transaction with one operation.
+        # Any other operation of its own is executed as a transaction with one operation.
         run = _Run(view)
         results: list[OperationResult] = []
         run.operations((request,), results)
@@ -248,13 +248,15 @@ class _Run:
                 if key in writes:
                     raise _appended_before(key)
                 before = replaced[key] = get(key)
-                if before is None:
+                if lease < 0:
+                    packed = self._expiring(key, before, operation)
+                elif before is None:
                     packed = pack_header(FORMAT, revision, revision, 1, lease) + operation.value
                 else:
                     if len(before) >= LARGE_BYTES:
                         count_replaced(self._view, key, before)
                     packed = _put_record(operation, before, revision)
-                if lease or before is not None:
+                if lease > 0 or (not lease and before is not None):
                     if appends and key.startswith(appends):
                         self._view.leases.check_append(before, lease)
                     if lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
@@ -296,8 +298,11 @@ class _Run:
                 "appends to this prefix",
                 code="record_exists",
             )
-        packed = pack_header(FORMAT, revision, revision, 1, lease) + append.value
-        if lease:
+        if lease < 0:
+            packed = self._expiring(key, None, append)
+        else:
+            packed = pack_header(FORMAT, revision, revision, 1, lease) + append.value
+        if lease > 0:
             if key.startswith(self._view.leases.rights.appends.prefixes):
                 self._view.leases.check_append(None, lease)
             self._move_to_lease(lease, key, None, len(packed))
@@ -305,6 +310,18 @@ class _Run:
         self._before[key], self._writes[key] = None, packed
         self._appends += 1
         return AppendResult(revision, key)
+
+    def _expiring(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
+        """Return the packed record of a write with a time to live. Raises `Refused`."""
+        view, revision = self._view, self._revision
+        if key.startswith(view.leases.rights.appends.prefixes):
+            view.leases.check_append(before, write.lease)
+        if before is not None and len(before) >= LARGE_BYTES:
+            count_replaced(view, key, before)
+        view.budget.work.spend(2 * _OPERATION_US)
+        moves = self._lease_moves = self._lease_moves or LeaseMoves(view.leases, view.get)
+        lease = moves.write_for(key, before, -write.lease, HEADER_BYTES + len(write.value), revision)
+        return _put_record(Put(key, write.value, lease), before, revision)
 
     def _delete(self, delete: Delete) -> DeleteResult:
         deleted = 0
@@ -358,6 +375,8 @@ class _Run:
             raise _result_too_large()
 
     def finish(self) -> None:
+        if self._lease_moves is not None:
+            self._lease_moves.finish()
         self._view.write(self._writes, self._before)
 
 

@@ -1,0 +1,50 @@
+"""Pages of a prefix, and the cursor that leads from one page to the next.
+
+A cursor is URL-safe base64 of a checksum and of the last key of a page, without the prefix. The prefix always comes
+from the program, and is put in front again. So whatever a stranger sends as a cursor, the page is inside the prefix,
+and no secret is needed. The checksum only finds mistakes: a cursor that was cut, or that belongs to another listing.
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+
+from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.model import key_after, prefix_end
+
+_Item = TypeVar("_Item")
+_CHECKSUM_BYTES = 4
+
+
+class Page(Struct, Generic[_Item], frozen=True):
+    """Some `records` of a prefix at `revision`. `cursor` leads to the next page. It is None at the end."""
+
+    records: tuple[_Item, ...]
+    cursor: str | None
+    revision: int
+
+
+def cursor_after(prefix: bytes, last: bytes, reverse: bool) -> str:
+    """Return the cursor for the page after the one whose last key is `last`."""
+    checksum = zlib.crc32(b"%d %d %b" % (reverse, len(prefix), last)).to_bytes(_CHECKSUM_BYTES)
+    return base64.urlsafe_b64encode(checksum + last[len(prefix) :]).decode().rstrip("=")
+
+
+def page_bounds(prefix: bytes, cursor: str | None, reverse: bool) -> tuple[bytes, bytes]:
+    """Return the part of the prefix's range that is left at this cursor. Raises `TypeError` or `ValueError`."""
+    if cursor is not None and not isinstance(cursor, str):
+        raise TypeError(f"cursor must be str or None, not {type(cursor).__name__}")
+    if not cursor:
+        return prefix, prefix_end(prefix)
+    try:
+        last = prefix + base64.urlsafe_b64decode(cursor[: 2 * KEY_BYTES_MAX] + "==")[_CHECKSUM_BYTES:]
+    except ValueError:
+        last = b""
+    bound = last if reverse else key_after(last)  # as a bound, b"" would mean all keys
+    if not last or not bound or len(last) > KEY_BYTES_MAX or cursor != cursor_after(prefix, last, reverse):
+        raise ValueError("this cursor does not come from a page of this prefix and order: begin without a cursor")
+    return (prefix, bound) if reverse else (bound, prefix_end(prefix))

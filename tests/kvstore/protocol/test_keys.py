@@ -1,0 +1,71 @@
+"""Keys as text and tuples: their order, their prefixes, and their text for people."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from kvstore import Compare, Position, Put, Range, Relation, Target, append_key
+from kvstore.protocol.keys import key_bytes, key_parts, parse_key, show_key
+
+# In the order in which they must sort.
+BYTES = [b"", b"\0", b"\0\0", b"\0\xff", b"\1", b"\1\1", b"\1\2", b"\2", b"'\"\\", b"\xfa", b"\xff"]
+TEXTS = ["", "\0", "\x1b[2J", '"', "', 1)", "ada", "ada\0x", "ada/x", "é", "\u202e", "\uffff", "\U0001f600"]
+INTEGERS = [-(2**256) + 1, -(2**64), -257, -256, -255, -1, 0, 1, 2, 10, 255, 256, 2**63, 2**256 - 1]
+PARTS: list[Any] = [*BYTES, *TEXTS, *INTEGERS]
+TUPLES = [key for first in PARTS for key in [(first,), (first, Position(7, 1)), *((first, part) for part in PARTS)]]
+
+
+def test_keys_sort_as_their_tuples_and_read_back() -> None:
+    keys = list(map(key_bytes, TUPLES))
+    assert keys == sorted(set(keys))
+    assert list(map(key_parts, keys)) == TUPLES
+
+
+def test_no_part_is_the_beginning_of_another_one() -> None:
+    for one, other in itertools.permutations([key_bytes((part,)) for part in PARTS], 2):
+        assert not one.startswith(other)
+
+
+def test_the_encoding_never_changes() -> None:
+    assert key_bytes(("é\0", b"\1", 256, -1)) == b"\xfa\xc3\xa9\1\1\0\xf9\1\2\0\xfb\x82\1\0\xfb\x7f\xfe"
+    assert append_key(("log",), 42, 1) == key_bytes(("log", Position(42, 1))) == b"\xfalog\x000000000000000000042-0001"
+
+
+def test_every_key_is_shown_as_printable_text_that_reads_back() -> None:
+    letters = [b"\xfa", b"\xfb", b"\x81", b"\0", b"\1", b"(", b"b", b'"', b"'", b" ", b"\\"]
+    raw = [b"".join(some) for length in range(4) for some in itertools.product(letters, repeat=length)]
+    for key in [*raw, *map(key_bytes, TUPLES)]:
+        text = show_key(key)
+        assert text.isprintable()
+        assert parse_key(text) == key
+    assert [show_key(key_bytes(key)) for key in ("a/é", ("a", 1), b"\xff")] == ["a/é", '("a", 1)', 'b"\\xff"']
+
+
+@pytest.mark.parametrize("text", ["(a)", "(1", "(1.5,)", "(True,)", "((1,),)", '("\\q",)', 'b"é"', "(" * 9999])
+def test_text_that_is_not_a_key(text: str) -> None:
+    with pytest.raises(ValueError, match="is not a key"):
+        parse_key(text)
+
+
+@pytest.mark.parametrize("key", [1, None, ["a"], bytearray(1), (1.0,), (True,), (None,), (("a",),), Position(1)])
+def test_types_that_cannot_be_sorted(key: Any) -> None:
+    with pytest.raises(TypeError, match="must be str, bytes or"):
+        Put(key, b"")
+
+
+@pytest.mark.parametrize(
+    "key", [(1,) * 2000, "k" * 4097, (2**256,), "\ud800", ("\ud800",), (Position(1), 1), ("a", Position(-1))]
+)
+def test_keys_that_cannot_be_encoded(key: Any) -> None:
+    with pytest.raises(ValueError, match=r"key|Position"):
+        Range(b"", key)
+
+
+def test_operations_hold_bytes() -> None:
+    assert Put(("a",), "é") == Put(b"\xfaa\0", b"\xc3\xa9")
+    assert Compare("a", Target.VALUE, Relation.EQUAL, "x", "b") == Compare(
+        b"a", Target.VALUE, Relation.EQUAL, b"x", b"b"
+    )
