@@ -23,10 +23,11 @@ from typing import Any
 import click
 
 from kvstore.cli.options import Connection, DataCommand, Number, connection_options
-from kvstore.cli.text import to_bytes
+from kvstore.cli.text import to_key
 from kvstore.client.client import Client
 from kvstore.client.lock import LOCK_TTL_S, lock_prefix
 from kvstore.protocol.errors import Unavailable
+from kvstore.protocol.keys import key_parts
 
 # How long a command may take to end after a signal, before it is killed.
 _END_S = 10.0
@@ -71,7 +72,8 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
     SIGTERM and SIGHUP are passed on to COMMAND. If it does not end within 10 seconds, it is killed. Then the lock is
     released. If this process is killed, Linux also kills COMMAND, but not the processes that COMMAND has started.
     """
-    key = to_bytes(name, "utf8")
+    data = to_key(name, "utf8")
+    key = key_parts(data) if name.startswith("(") else data
     try:
         lock_prefix(key)
     except ValueError as error:

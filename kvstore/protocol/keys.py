@@ -76,11 +76,11 @@ def key_bytes(key: Key, name: str = "key") -> bytes:
     elif isinstance(key, tuple) and type(key) is not Position:
         data = b"".join([_part_bytes(part, name) for part in key])
         if Position in map(type, key[:-1]):
-            raise ValueError(f"a Position must be the last part of a {name}")
+            raise ValueError(f"a Position must be the last part of {name}")
     else:
         raise TypeError(f"{name} must be str, bytes or a tuple, not {type(key).__name__}")
     if len(data) > KEY_BYTES_MAX:
-        raise ValueError(f"this {name} takes {len(data)} bytes, and the limit is {KEY_BYTES_MAX}: use a hash of it")
+        raise ValueError(f"{name} takes {len(data)} bytes, and the limit is {KEY_BYTES_MAX}: use a hash of it")
     return data
 
 
@@ -144,7 +144,7 @@ def _utf8(text: str, name: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f"this {name} is not valid Unicode at character {error.start}: pass bytes") from None
+        raise ValueError(f"{name} is not valid Unicode at character {error.start}: pass bytes") from None
 
 
 def _part_bytes(part: KeyPart, name: str) -> bytes:
@@ -154,7 +154,7 @@ def _part_bytes(part: KeyPart, name: str) -> bytes:
     if isinstance(part, int) and not isinstance(part, bool):
         size = (part.bit_length() + 7) // 8
         if size > INTEGER_BYTES_MAX:
-            raise ValueError(f"an integer in a {name} has at most {8 * INTEGER_BYTES_MAX} bits: use bytes")
+            raise ValueError(f"{name} has an integer of more than {8 * INTEGER_BYTES_MAX} bits: use bytes")
         if part < 0:
             return b"%b%c%b" % (_INTEGER, _ZERO - size, (part + 256**size - 1).to_bytes(size))
         return b"%b%c%b" % (_INTEGER, _ZERO + size, part.to_bytes(size))
@@ -163,7 +163,7 @@ def _part_bytes(part: KeyPart, name: str) -> bytes:
         if not POSITION_PATTERN.fullmatch(data):
             raise ValueError(f"no append has the {part}")
         return data
-    raise TypeError(f"a part of a {name} must be str, bytes or int, not {type(part).__name__}")
+    raise TypeError(f"each part of {name} must be str, bytes or int, not {type(part).__name__}")
 
 
 def _parts(key: bytes) -> tuple[KeyPart, ...] | None:

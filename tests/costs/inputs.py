@@ -201,7 +201,7 @@ def _range(choose: _Choices) -> Callable[[], Range]:
 
 
 def _put(choose: _Choices) -> Callable[[], Put]:
-    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE)
+    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE, -60_000)
     prev = choose.of(False, True)
     return lambda: Put(choose.filled(key), value, lease, prev)
 
@@ -217,7 +217,7 @@ def _add(choose: _Choices) -> Callable[[], model.Add]:
 
 
 def _append(choose: _Choices) -> Callable[[], model.Append]:
-    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE)
+    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE, -60_000)
     return lambda: model.Append(choose.filled(key)[: KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
 
 

@@ -69,7 +69,7 @@ def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as opened:
         names = opened.namelist()
         about = Parser().parsestr(opened.read(next(name for name in names if name.endswith("/METADATA"))).decode())
-    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore-{PROJECT['version']}.dist-info"}
+    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore-{kvstore.__version__}.dist-info"}
     assert {name for name in names if name.startswith("kvstore/")} == {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "kvstore").rglob("*")

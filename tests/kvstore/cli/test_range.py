@@ -73,3 +73,17 @@ def test_a_page_names_the_options_for_the_next_one(kv: Command, order: tuple[str
 def test_one_key_has_no_next_page(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["range", "a", "--after", "a"]) == 2
     assert "give END or --prefix" in " ".join(capsys.readouterr().err.split())
+
+
+def test_tuples_are_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) -> None:
+    kv("put", "('order',10)", "b", "--ttl", "600")
+    (tmp_path / "txn").write_text('{"success": [{"put": {"key": ["order", 9], "value": "a", "ttl": 600}}]}')
+    kv("txn", str(tmp_path / "txn"))
+    listing = ("range", '("order",)', "--prefix", "--keys-only", "--limit", "1")
+    out, err = kv(*listing)
+    assert out == '("order", 9)\n'
+    assert kv(*listing, *shlex.split(err.partition("add: ")[2]))[0] == '("order", 10)\n'
+    record = json.loads(kv("get", out.strip(), "-o", "json")[0])
+    assert (record["key"], record["key_encoding"], record["value"]) == ('("order", 9)', "tuple", "a")
+    assert record["lease"]
+    assert run(["get", "(order, 9)"]) == 2

@@ -66,5 +66,5 @@ async def test_the_example_of_a_call_runs(name: str, tmp_path: Path, monkeypatch
 
 def test_the_blocking_calls_show_their_examples_without_asyncio() -> None:
     shown = {name: example_of(call) for name, call in vars(SyncClient).items() if not name.startswith("_")}
-    assert 'kv.put(b"user/1", b"Ada")' in shown["put"]
+    assert 'kv.put(("user", 1), "Ada")' in shown["put"]
     assert not [name for name, example in shown.items() if "await " in example or "async " in example]

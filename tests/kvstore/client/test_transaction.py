@@ -289,13 +289,13 @@ async def test_a_transaction_works_only_once_and_within_its_block(
 async def test_wrong_types(store: _Store) -> None:
     async with store.transaction() as txn:
         with pytest.raises(TypeError):
-            txn.put("a", b"")  # type: ignore[arg-type]
+            txn.put(1, b"")  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            txn.put(b"a", "")  # type: ignore[arg-type]
+            txn.put(b"a", 1)  # type: ignore[arg-type]
         with pytest.raises(TypeError):
             txn.add(b"a", 1.0)  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            await txn.get("a")  # type: ignore[arg-type]
+            await txn.get(1)  # type: ignore[arg-type]
         with pytest.raises(ValueError):
             await txn.range(b"a", prefix=b"b")
         with pytest.raises(ValueError):

@@ -61,7 +61,7 @@ def test_types_that_cannot_be_sorted(key: Any) -> None:
 )
 def test_keys_that_cannot_be_encoded(key: Any) -> None:
     with pytest.raises(ValueError, match=r"key|Position"):
-        Range(b"", key)
+        Range(key, b"")
 
 
 def test_operations_hold_bytes() -> None:

@@ -44,9 +44,6 @@ def nested(depth: int, innermost: Put | Range) -> Txn:
         ({"success": [Compare(b"a", Target.VERSION, Relation.EQUAL, 0)]}, "not Compare"),
         ({"compare": ["x"], "success": [Put(b"a", b"")]}, "a compare is a Compare, not str"),
         ({"compare": ["x"], "success": [Range(b"a")]}, "a compare is a Compare, not str"),
-        ({"success": [Put("a", b"")]}, "key must be bytes, not str"),  # type: ignore[arg-type]
-        ({"success": [Put(b"a", "1")]}, "value must be bytes, not str"),  # type: ignore[arg-type]
-        ({"success": [Delete(b"a", "b")]}, "key must be bytes, not str"),  # type: ignore[arg-type]
     ],
 )
 async def test_a_wrong_type_in_a_transaction_is_a_type_error_with_a_text(

@@ -97,21 +97,21 @@ async def test_a_store_that_was_empty_stays_empty_for_the_transaction() -> None:
 
 
 async def test_a_wrong_argument_is_named() -> None:
-    text: Any = "text"
+    wrong: Any = 1.5
     async with Store().transaction() as txn:
         with pytest.raises(TypeError, match=r"^key "):
-            await txn.get(text)
+            await txn.get(wrong)
         for name, call in (
-            ("key", lambda: txn.put(text, b"")),
-            ("value", lambda: txn.put(b"a", text)),
-            ("key", lambda: txn.delete(text)),
-            ("key", lambda: txn.add(text, 1)),
+            ("key", lambda: txn.put(wrong, b"")),
+            ("value", lambda: txn.put(b"a", wrong)),
+            ("key", lambda: txn.delete(wrong)),
+            ("key", lambda: txn.add(wrong, 1)),
         ):
             with pytest.raises(TypeError, match=f"^{name} "):
                 call()
         for name in ("delta", "min", "max"):
             with pytest.raises(TypeError, match=f"^{name} "):
-                txn.add(b"a", **{"delta": 1, name: text})
+                txn.add(b"a", **{"delta": 1, name: wrong})
             with pytest.raises(Refused, match=f"^{name} ") as refused:
                 txn.add(b"a", **{"delta": 1, name: INT64_MAX + 1})
             assert refused.value.code == "invalid_request"

@@ -333,13 +333,13 @@ class ClientSuite:
 
     async def test_wrong_types_are_refused_before_anything_is_sent(self, kv: Client) -> None:
         for call in (
-            lambda: kv.put("text", b""),  # type: ignore[arg-type]
-            lambda: kv.put(b"k", "text"),  # type: ignore[arg-type]
+            lambda: kv.put(7, b""),  # type: ignore[arg-type]
+            lambda: kv.put(b"k", 7),  # type: ignore[arg-type]
             lambda: kv.get(None),  # type: ignore[arg-type]
             lambda: kv.add(b"k", 1.5),  # type: ignore[arg-type]
             lambda: kv.add(b"k", True),
-            lambda: kv.range(prefix="p"),  # type: ignore[arg-type]
-            lambda: kv.delete(b"k", "end"),  # type: ignore[arg-type]
+            lambda: kv.range(prefix=["p"]),  # type: ignore[arg-type]
+            lambda: kv.delete(b"k", ("end", 1.5)),  # type: ignore[arg-type]
         ):
             with pytest.raises(TypeError):
                 await call()

@@ -1,0 +1,104 @@
+"""Text and tuples in the calls of a client, `get_many`, and pages with a cursor. The store is embedded."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import Client, Position, Put, key_bytes
+from kvstore.client.pages import cursor_after
+from kvstore.protocol.keys import KEY_BYTES_MAX
+
+
+@pytest.fixture
+async def kv(tmp_path: Path) -> AsyncIterator[Client]:
+    async with kvstore.open_embedded(tmp_path, timeout_s=30.0) as kv:
+        yield kv
+
+
+async def test_tuples_do_not_run_into_each_other(kv: Client) -> None:
+    async with kv.watch(prefix=("log", "ada")) as watch:
+        await kv.put(("log", "ada/x"), "other", ttl=600)
+        async with kv.transaction() as txn:
+            txn.append(("log", "ada"), "één", ttl=600)
+            txn.put(("count", 1), "1", ttl=600)
+            txn.add(("count", 1), 1)
+        event = await anext(watch)
+    assert event.parts == ("log", "ada", Position(event.revision, 0))
+    entry, count = await kv.get_many([event.parts, ("count", 1)])
+    assert entry is not None
+    assert count is not None
+    assert (entry.text, count.text, count.lease) == ("één", "2", entry.lease)
+    assert entry.lease > 0
+    assert [record async for record in kv.scan(prefix=("log", "ada"))] == [entry]
+    assert (await kv.txn([kvstore.present(("count", 1))])).succeeded
+    assert not (await kv.txn([kvstore.present(("count",))])).succeeded
+    async with kv.lock(("a",), wait_s=5), kv.lock(("a", 1), wait_s=5), kv.lock("a", wait_s=5):
+        pass
+
+
+async def test_get_many_reads_one_revision_however_large_the_result(kv: Client) -> None:
+    assert await kv.get_many([("k", number) for number in range(300)]) == [None] * 300
+    values = {0: "x" * 600_000, 1: "y" * 600_000, 9: "z"}
+    for number, value in values.items():
+        await kv.put(("k", number), value)
+    read = kv._read
+
+    async def read_and_write(*arguments: Any) -> object:
+        answer = await read(*arguments)
+        await kv.put(("k", 9), "later")
+        return answer
+
+    kv._read = read_and_write  # type: ignore[method-assign,assignment]
+    found = await kv.get_many([("k", number) for number in range(10)])
+    assert [record.text if record else None for record in found] == list(map(values.get, range(10)))
+
+
+async def test_get_many_in_a_transaction_sees_its_writes_and_is_checked(kv: Client) -> None:
+    await kv.put("b", "1")
+    txn = await kv.transaction().__aenter__()
+    txn.put("a", "0")
+    assert [record and record.text for record in await txn.get_many(["a", "b", "c", "b"])] == ["0", "1", None, "1"]
+    await kv.put("c", "2")
+    with pytest.raises(kvstore.Refused, match="changed"):
+        await txn.__aexit__(None, None, None)
+
+
+async def test_arguments_that_would_silently_mean_something_else(kv: Client) -> None:
+    for single in ("abc", ("orders", "ada")):
+        with pytest.raises(TypeError, match="must be a list"):
+            await kv.get_many(single)
+        with pytest.raises(TypeError, match="must be a list"):
+            await kv.access_add("shop", read=single)
+    with pytest.raises(ValueError, match="at least 1"):
+        await kv.put("a", "", ttl=0)
+    with pytest.raises(ValueError, match="not both"):
+        await kv.put("a", "", ttl=1, lease=1)
+
+
+async def test_pages_stay_inside_their_prefix(kv: Client) -> None:
+    await kv.txn(success=[Put((name, number), "") for name in "abc" for number in range(4)])
+    prefix = key_bytes(("b",))
+    for reverse in (False, True):
+        first = await kv.page(("b",), limit=2, reverse=reverse)
+        assert first.cursor is not None
+        second = await kv.page(("b",), limit=2, reverse=reverse, cursor=first.cursor)
+        assert second.cursor is None
+        numbers = sorted(range(4), reverse=reverse)
+        assert [record.parts for record in first.records + second.records] == [("b", number) for number in numbers]
+        for rest in (b"", b"\0", b"\xff" * (KEY_BYTES_MAX - len(prefix)), key_bytes(("c", 1))):
+            forged = await kv.page(("b",), reverse=reverse, cursor=cursor_after(prefix, prefix + rest, reverse))
+            assert all(record.key.startswith(prefix) for record in forged.records)
+        others = [
+            cursor_after(key_bytes(("a",)), key_bytes(("a", 1)), reverse),
+            cursor_after(prefix, prefix, not reverse),
+        ]
+        for cursor in (*others, first.cursor[:-1], "é", "A" * 100_000):
+            with pytest.raises(ValueError, match="this cursor"):
+                await kv.page(("b",), reverse=reverse, cursor=cursor)
+    with pytest.raises(ValueError, match="this cursor"):  # no key comes after this one
+        await kv.page(b"\xff", cursor=cursor_after(b"\xff", b"\xff" * KEY_BYTES_MAX, False))

@@ -1,0 +1,126 @@
+"""Records with a time to live of their own, and the leases that they share."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore import Unavailable, lease_for
+from kvstore.protocol import model, versions
+from kvstore.protocol.model import (
+    Add,
+    Append,
+    ExpireLeases,
+    GrantLease,
+    KeepLease,
+    ListLeases,
+    Put,
+    Range,
+    RevokeLease,
+    SetAppendAccess,
+    Txn,
+)
+from kvstore.state import leases
+from tests.kvstore.state.model import Call, code_of
+from tests.kvstore.state.node import StateNode
+from tests.kvstore.state.test_access import Setup
+
+MINUTE = lease_for(60)
+
+
+def lease_ids(node: StateNode) -> tuple[int, ...]:
+    return tuple(node.read(ListLeases()).leases)
+
+
+@pytest.mark.parametrize("ttl_ms", [1000, 1001, 2_047_999, 2_048_000, 86_400_000, model.LEASE_TTL_MS_MAX])
+def test_a_record_ends_never_early_and_little_late(ttl_ms: int) -> None:
+    node, now_ms = StateNode(), 1_800_000_000_123
+    node.apply(Put(b"a", b"", -ttl_ms), Append(b"log/", b"", -ttl_ms), at_ms=now_ms)
+    node.restart()
+    node.do(ExpireLeases(), at_ms=now_ms + ttl_ms - 1)
+    assert len(node.keys()) == 2
+    node.do(ExpireLeases(), at_ms=now_ms + ttl_ms + max(1000, ttl_ms // 1000))
+    assert (node.keys(), lease_ids(node)) == ([], ())
+
+
+def test_each_put_replaces_the_end() -> None:
+    node = StateNode()
+    node.apply(*(Put(key, b"1", MINUTE) for key in (b"added", b"again", b"kept", b"lasting")))
+    (lease,) = lease_ids(node)
+    node.apply(Add(b"added", 1), Put(b"again", b"", MINUTE), Put(b"kept", b"", lease), Put(b"lasting", b""), at_ms=9000)
+    node.do(ExpireLeases(), at_ms=60_000)
+    assert node.keys() == [b"again", b"lasting"]
+    node.do(ExpireLeases(), at_ms=69_000)
+    assert node.keys() == [b"lasting"]
+
+
+def test_a_record_that_is_written_every_second_leaves_few_leases() -> None:
+    node = StateNode()
+    for second in range(640):
+        node.do(Put(b"session", b"", lease_for(86_400)), at_ms=1000 * second)
+    assert len(lease_ids(node)) <= 11
+
+
+def test_a_refused_transaction_leaves_no_lease() -> None:
+    node = StateNode()
+    assert code_of(node.do(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
+    assert (node.keys(), lease_ids(node)) == ([], ())
+
+
+@pytest.mark.parametrize(("limit", "most"), [("LEASE_KEYS_MAX", 8), ("LEASE_BYTES_MAX", 400)])
+def test_a_full_lease_is_followed_by_others(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
+    monkeypatch.setattr(model, limit, most)
+    node = StateNode()
+    for number in range(100):
+        puts = tuple(Put(b"%d/%d" % (number, part), b"", MINUTE) for part in range(3))
+        assert node.do(Txn((), puts)).succeeded
+        if number == 50:
+            node.restart()
+    assert max(node.read(model.DescribeLease(lease)).key_count for lease in lease_ids(node)) <= 10
+    assert len(lease_ids(node)) < 100
+    node.do(ExpireLeases(), at_ms=60_000)
+    assert (node.keys(), lease_ids(node)) == ([], ())
+
+
+def test_the_limit_of_leases_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leases, "LEASES_MAX", 1)
+    node = StateNode()
+    assert code_of(node.do(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
+    assert list(map(code_of, node.apply(Put(b"a", b"", MINUTE), Put(b"b", b"", MINUTE)))) == ["", ""]
+
+
+def test_no_client_changes_the_end_of_the_records_of_others() -> None:
+    node = Setup()
+    node.sent(Put(b"order/1", b"", MINUTE), node.shop)
+    node.sent(Put(b"mail/1", b"", MINUTE), node.mail)
+    (lease,) = lease_ids(node)
+    for actor in (node.mail, node.ops):
+        for request in (KeepLease(lease), RevokeLease(lease), GrantLease(1000, lease + 1)):
+            assert code_of(node.sent(request, actor)) == "invalid_request"
+
+
+def test_a_lease_that_took_the_id_before_the_upgrade_is_not_used() -> None:
+    trial, node = Setup(), Setup()
+    trial.sent(Put(b"order/1", b"", MINUTE), trial.shop)
+    (lease,) = lease_ids(trial)
+    node.do(Call(GrantLease(60_000, lease), 0, 0, 1, node.mail), version=versions.WITH_TTL - 1)
+    node.sent(Put(b"order/1", b"", MINUTE), node.shop)
+    assert node.sent(RevokeLease(lease), node.mail).count == 0
+    assert node.read(Range(b"order/1")).records
+
+
+def test_a_key_that_may_only_append_needs_a_ttl_of_its_retention() -> None:
+    node = Setup()
+    node.sent(SetAppendAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
+    for request, code in (
+        (Put(b"log/1", b"", lease_for(59)), "access_denied"),
+        (Append(b"log/", b"", lease_for(59)), "access_denied"),
+        (Append(b"log/", b"", MINUTE), ""),
+        (Put(b"log/1", b"", MINUTE), ""),
+        (Put(b"log/1", b"", MINUTE), "record_exists"),
+    ):
+        assert code_of(node.sent(request, node.shop)) == code, request
+
+
+def test_all_members_must_know_it() -> None:
+    with pytest.raises(Unavailable, match="needs version 9"):
+        versions.check(Txn((), (), (Put(b"a", b"", MINUTE),)), 8)
