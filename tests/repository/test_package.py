@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 from packaging.specifiers import SpecifierSet
 
+import kvstore
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
 from tests.imports import ROOT, imports, name_of, sources, top
 

@@ -20,6 +20,7 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import leases
+from kvstore.state.layout import HEADER_BYTES
 from tests.kvstore.state.model import Call, code_of
 from tests.kvstore.state.node import StateNode
 from tests.kvstore.state.test_access import Setup
@@ -66,16 +67,16 @@ def test_a_refused_transaction_leaves_no_lease() -> None:
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
-@pytest.mark.parametrize(("limit", "most"), [("LEASE_KEYS_MAX", 8), ("LEASE_BYTES_MAX", 400)])
+@pytest.mark.parametrize(("limit", "most"), [("LEASE_KEYS_MAX", 8), ("LEASE_BYTES_MAX", 8 * (4 + HEADER_BYTES))])
 def test_a_full_lease_is_followed_by_others(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
     monkeypatch.setattr(model, limit, most)
     node = StateNode()
     for number in range(100):
-        puts = tuple(Put(b"%d/%d" % (number, part), b"", MINUTE) for part in range(3))
+        puts = tuple(Put(b"%02d/%d" % (number, part), b"", MINUTE) for part in range(3))
         assert node.do(Txn((), puts)).succeeded
         if number == 50:
             node.restart()
-    assert max(node.read(model.DescribeLease(lease)).key_count for lease in lease_ids(node)) <= 10
+    assert max(node.read(model.DescribeLease(lease)).key_count for lease in lease_ids(node)) == 8
     assert len(lease_ids(node)) < 100
     node.do(ExpireLeases(), at_ms=60_000)
     assert (node.keys(), lease_ids(node)) == ([], ())
