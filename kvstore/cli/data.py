@@ -206,7 +206,7 @@ async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> mode
     deleted = 0
     while True:
         try:
-            page = await client.range(start, end)
+            page = await client.range(start, end, limit=model.SCANNED_MAX)
             if not page.records:
                 return model.DeleteResult(page.revision, deleted)
             after = key_after(page.records[-1].key)
@@ -273,8 +273,8 @@ def range_(
 
     async def read(client: Client) -> model.RangeResult:
         return await client.range(
-            first, stop, limit=limit, revision=revision, keys_only=keys_only, count_only=count_only,
-            reverse=reverse, level=level,  # type: ignore[arg-type]
+            first, stop, limit=limit or model.SCANNED_MAX, revision=revision, keys_only=keys_only,
+            count_only=count_only, reverse=reverse, level=level,  # type: ignore[arg-type]
         )  # fmt: skip
 
     result = connection.call(read)

@@ -7,6 +7,7 @@ An argument of a wrong type raises a `TypeError` that names it. A number out of 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from inspect import iscoroutinefunction
 
 from kvstore.protocol.keys import Key, key_bytes
 from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, prefix_end
@@ -20,13 +21,15 @@ def check_int(name: str, value: object) -> None:
         raise TypeError(f"{name} must be an int, not {type(value).__name__}")
 
 
-def bounds(start: Key, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
-    """Return the range `[start, end)` that the caller means: the given one, or that of the prefix."""
+def bounds(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
+    """Return the range `[start, end)` that the caller means: the given one, that of the prefix, or all keys."""
     if prefix is not None:
         if start or end is not None:
             raise ValueError("give either a prefix, or start and end, not both")
         prefix = key_bytes(prefix, "prefix")
         return prefix, prefix_end(prefix)
+    if start is None:
+        return b"", b"" if end is None else key_bytes(end, "end")
     start = key_bytes(start, "start")
     if end is not None:
         end = key_bytes(end, "end")
@@ -38,6 +41,22 @@ def checked_keys(name: str, keys: Iterable[Key]) -> list[bytes]:
     if isinstance(keys, (str, bytes)) or (isinstance(keys, tuple) and not all(type(key) is bytes for key in keys)):
         raise TypeError(f'{name} must be a list, such as ["a", ("b", 1)]; a {type(keys).__name__} is a single key')
     return [key_bytes(key) for key in keys]
+
+
+def deleted_prefix(prefix: Key) -> bytes:
+    """Return a prefix whose keys are to be deleted. An empty one is refused: it often comes from an empty variable."""
+    prefix = key_bytes(prefix, "prefix")
+    if not prefix:
+        raise ValueError('an empty prefix would delete every key; if you mean that, pass "" as both start and end')
+    return prefix
+
+
+def check_callback(name: str, callback: object) -> None:
+    """Refuse a callback that would never run."""
+    if callback is not None and not callable(callback):
+        raise TypeError(f"{name} must be a function, not {type(callback).__name__}: leave out the brackets")
+    if iscoroutinefunction(callback):
+        raise TypeError(f"nobody awaits {name}: write `def`, not `async def`, and start a task in it")
 
 
 def checked_timeout(timeout: float) -> float:

@@ -16,14 +16,24 @@ import logging
 import os
 import random
 from asyncio import get_running_loop
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Sequence,
+)
+from contextlib import AbstractContextManager, aclosing, suppress
+from functools import partial
 from inspect import isawaitable
 from typing import Literal, TypeVar, cast
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
-from kvstore.client.arguments import bounds, check_int, checked_keys, checked_timeout, lease_of, ttl_ms
+from kvstore.client.arguments import bounds, check_int, checked_keys, checked_timeout, deleted_prefix, lease_of, ttl_ms
 from kvstore.client.call import AdminCall, Call, ReadCall
 from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.connection import Connector
@@ -35,10 +45,12 @@ from kvstore.client.pages import Page, cursor_after, page_bounds
 from kvstore.client.pool import Route
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import TypedQueue
+from kvstore.client.refusals import refused_key
 from kvstore.client.session import WriteCall
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.tls import ClientTls
 from kvstore.client.transaction import Transaction
+from kvstore.client.turns import Attempts, changed_key
 from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
 from kvstore.protocol import codec, defaults, limits, model
@@ -107,7 +119,7 @@ _LEVELS: dict[str, tuple[int, Route]] = {
     "local": (codec.ReadLevel.LOCAL, Route.REPLICA),
 }
 
-# After 32 conflicts, more attempts do not help: there are too many writers. `Add` in a plain `txn` has no conflicts.
+# With turns, the second attempt commits. More are for a transaction that reads other keys each time.
 TRANSACTION_ATTEMPTS = 32
 # The first wait is about as long as a commit. The last spreads hundreds of writers over as many commits.
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
@@ -266,7 +278,11 @@ class Client:
         return expect(await self._write(Delete(key, end, prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
-        """Delete every key that starts with `prefix`. Returns and raises the same as `delete`."""
+        """Delete every key that starts with `prefix`. Returns and raises the same as `delete`.
+
+        An empty prefix raises `ValueError`. To delete all keys, call `delete("", "")`.
+        """
+        prefix = deleted_prefix(prefix)
         return expect(await self._write(Delete(prefix, prefix_end(prefix), prev), timeout), DeleteResult)
 
     async def add(
@@ -329,7 +345,8 @@ class Client:
             )
 
         Returns a `TxnResult`. `succeeded` says whether the conditions held, and `results` has one result for each
-        operation that was done. If a condition does not hold, that is not an error.
+        operation that was done. If a condition does not hold, that is not an error. `if await kv.txn(...)` asks for
+        `succeeded`.
 
         The operations are `Put`, `Delete`, `Add`, `Append`, `Range` and `Txn`. Either all of them take effect, in one
         revision, or none. If one of them cannot be done, the transaction raises `Refused`, and `operation` in the error
@@ -545,7 +562,7 @@ class Client:
 
     async def range(
         self,
-        start: Key = b"",
+        start: Key | None = None,
         end: Key | None = None,
         *,
         prefix: Key | None = None,
@@ -564,16 +581,19 @@ class Client:
             for record in result.records:
                 print(record.key, record.value)
 
-        Without `end`, `start` is a single key. An empty `end` (`b""`) means: no upper bound. One call returns at most 1
-        MiB, and `more` says whether there are more records. `scan` reads them all, page by page.
+        Without `end`, `start` is a single key. An empty `end` (`b""`) means: no upper bound. Without all three, the
+        range has every key.
 
-        - `limit`: return at most this many records. 0 means as many as fit.
+        - `limit`: return at most this many records, and at most 1 MiB. `more` then says whether there are more. With 0,
+          return all records. If they are more than 100,000 or 64 MiB, the call raises `Refused` with the code
+          `range_too_large`: `scan` reads any number of them. `timeout` is for each MiB.
         - `keys_only`: return records without their values.
         - `count_only`: return only `count`, the number of records in the range. (Otherwise, if there are `more`,
           `count` is a lower bound: the store looks at most 1,000 records ahead.)
         - `reverse`: begin with the last key.
         - `sort`: order by another field than the key. The range may then hold at most 100,000 records or 64 MiB. If it
-          holds more, the call raises `Refused` with the code `range_too_large`.
+          holds more, the call raises `Refused` with the code `range_too_large`. The result must fit into 1 MiB, or
+          have a `limit`.
         - `level`, `revision`: see `get`.
         """
         start, end = bounds(start, end, prefix)
@@ -587,11 +607,42 @@ class Client:
             rest = Range(key_after(result.records[0].key), end, 0, at, False, True)
             part = await self._read_at(rest, timeout)
             result = RangeResult(result.revision, part.records, result.count + part.count, part.more)
-        return result
+        return await self._whole_range(request, result, timeout) if result.more and not limit else result
+
+    async def _whole_range(self, request: Range, first: RangeResult, timeout: float | None) -> RangeResult:
+        """Return all records of a range whose `first` page was cut."""
+        if request.sort is not SortBy.KEY:
+            raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
+        records: list[Record] = []
+        size_bytes = 0
+        async with aclosing(self._pages(request, first, timeout)) as pages:
+            async for page in pages:
+                records += page.records
+                size_bytes += sum([len(record.key) + len(record.value) for record in page.records])
+                if len(records) > model.SCANNED_MAX or size_bytes > model.SCANNED_BYTES_MAX:
+                    raise Refused(
+                        f"this range has more than {model.SCANNED_MAX} records or {model.SCANNED_BYTES_MAX} bytes: "
+                        "pass a limit, or read it with `scan`",
+                        code="range_too_large",
+                        key=request.start,
+                    )
+        return RangeResult(first.revision, tuple(records), len(records))
+
+    async def _pages(self, request: Range, page: RangeResult, timeout: float | None) -> AsyncGenerator[RangeResult]:
+        """Yield `page`, which is the answer to `request`, and the further pages of its range at the same revision."""
+        request = replace(request, revision=request.revision or page.revision)
+        yield page
+        while page.more:
+            if not page.records:
+                raise InternalError("the server returned a page without records")
+            last = page.records[-1].key
+            request = replace(request, end=last) if request.reverse else replace(request, start=key_after(last))
+            page = await self._read_at(request, timeout)
+            yield page
 
     async def scan(
         self,
-        start: Key = b"",
+        start: Key | None = None,
         end: Key | None = None,
         *,
         prefix: Key | None = None,
@@ -602,7 +653,7 @@ class Client:
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> AsyncIterator[Record]:
-        """Iterate over all records of a range or prefix, in the order of their keys.
+        """Iterate over all records of a range, of a prefix or of the whole store, in the order of their keys.
 
             async for record in kv.scan(prefix=b"order/"):
                 print(record.key, record.value)
@@ -613,6 +664,8 @@ class Client:
         Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps its history.
         """
         start, end = bounds(start, end, prefix)
+        if end is None:
+            raise ValueError('this scan would read one key only: write `prefix=`, or pass an end ("" for no bound)')
         check_int("revision", revision)
         check_int("page_records", page_records)
         if page_records < 1:
@@ -620,18 +673,10 @@ class Client:
         ask, whom = _level(level)
         request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
         page = expect(await self._read(request, ask, revision, timeout, whom), RangeResult)
-        at = revision or page.revision
-        while True:
-            for record in page.records:
-                yield record
-            if not page.more:
-                return
-            if not page.records:
-                raise InternalError("the server returned a page without records")
-            last = page.records[-1].key
-            start, end = (start, last) if reverse else (key_after(last), end)
-            request = Range(start, end, page_records, at, bool(keys_only), False, bool(reverse))
-            page = await self._read_at(request, timeout)
+        async with aclosing(self._pages(request, page, timeout)) as pages:
+            async for page in pages:
+                for record in page.records:
+                    yield record
 
     async def page(
         self,
@@ -730,7 +775,7 @@ class Client:
 
     def watch(
         self,
-        start: Key = b"",
+        start: Key | None = None,
         end: Key | None = None,
         *,
         prefix: Key | None = None,
@@ -785,11 +830,10 @@ class Client:
                     txn.put(b"order/1", cart.value)
 
         All reads in the block see one revision, and the writes of the transaction itself. The end of the block commits.
-        If another client has changed something that was read, nothing is written, and the block raises `Refused` with
-        the code `conflict`. An exception in the block also writes nothing. `timeout` is for each read and for the
-        commit.
+        If another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
+        exception in the block also writes nothing. `timeout` is for each read and for the commit.
         """
-        return Transaction(self._transaction_read, self._transaction_commit, timeout)
+        return Transaction(self._transaction_read, self._transaction_commit, timeout, partial(changed_key, self))
 
     async def run_transaction(
         self,
@@ -811,28 +855,35 @@ class Client:
         `body` may run several times, up to `attempts`, so it must change nothing outside `txn`. If it raises an
         exception, nothing is written.
 
-        Raises `Refused` with the code `conflict` if all attempts failed, and `OutcomeUnknown` if nobody knows whether
-        the commit took effect. After that it does not try again.
+        After a conflict, the transaction waits for its turn: first come, first served, among all clients. During its
+        turn, other writes of the keys that it read wait, for at most 2 seconds. `timeout` is for the waiting, and also
+        for each read and for the commit.
+
+        Raises `Conflict` if it got no turn in time or if all attempts failed, and `OutcomeUnknown` if nobody knows
+        whether the commit took effect. After that it does not try again.
         """
-        if attempts < 1:
-            raise ValueError("attempts must be at least 1")
-        for attempt in range(1, attempts + 1):
-            txn = self.transaction(timeout=timeout)
-            try:
-                async with txn:
-                    result = body(txn)
-                    if not isawaitable(result):
-                        raise TypeError("run_transaction of an asyncio client: write `async def`, not `def`")
-                    return await result
-            except Refused:
-                if not txn.conflicted or attempt == attempts:
-                    raise
-            await self.wait_for_others(attempt)
-        raise AssertionError("unreachable: the last attempt returns or raises")
+        tries = Attempts(self, attempts, timeout)
+        try:
+            while True:
+                txn = tries.begin()
+                try:
+                    async with txn:
+                        result = body(txn)
+                        if not isawaitable(result):
+                            raise TypeError("run_transaction of an asyncio client: write `async def`, not `def`")
+                        return await result
+                except Refused as error:
+                    if not txn.conflicted:
+                        raise
+                    refusal = error
+                await tries.wait_for_turn(refusal)
+        finally:
+            with suppress(RuntimeError):  # the garbage collector has closed this coroutine, outside its loop
+                tries.end_turn()
 
     async def wait_for_others(self, attempt: int) -> None:
-        """Wait for a random time after a conflict, before a program repeats its own `txn`. `run_transaction` does this
-        by itself.
+        """Wait for a random time after a conflict, before a program repeats its own `txn`. `run_transaction` needs
+        no such call.
 
         The more attempts there were, the longer the wait may be, up to 0.25 seconds.
         """
@@ -1092,8 +1143,8 @@ class Client:
     async def _write(self, request: model.Mutation, timeout: float | None) -> object:
         if self.around_request is not None:
             with self.around_request(request):
-                return await self._answer(self._begin_write(request, timeout))
-        return await self._answer(self._begin_write(request, timeout))
+                return await self._answer(self._begin_write(request, timeout), request)
+        return await self._answer(self._begin_write(request, timeout), request)
 
     def _begin_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
         body = _encode(request)
@@ -1109,8 +1160,8 @@ class Client:
     ) -> object:
         if self.around_request is not None:
             with self.around_request(request):
-                return await self._answer(self._begin_read(request, level, revision, timeout, route, address))
-        return await self._answer(self._begin_read(request, level, revision, timeout, route, address))
+                return await self._answer(self._begin_read(request, level, revision, timeout, route, address), request)
+        return await self._answer(self._begin_read(request, level, revision, timeout, route, address), request)
 
     def _begin_read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
@@ -1148,11 +1199,14 @@ class Client:
             call = self._begin_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    async def _answer(self, call: Call) -> object:
+    async def _answer(self, call: Call, request: object = None) -> object:
         try:
             result = await call.future
         except asyncio.CancelledError:
             call.drop()
+            raise
+        except Refused as refusal:
+            refusal.key = refused_key(request, refusal)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self._revision:

@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Protocol
 
-from kvstore.client.arguments import TIMEOUT_MAX_S, ttl_ms
+from kvstore.client.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms
 from kvstore.client.blocks import AsyncBlock
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
@@ -57,6 +57,7 @@ class Lease(AsyncBlock):
 
     def __init__(self, calls: LeaseCalls, ttl_s: float, on_lost: Callable[[], object] | None) -> None:
         ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
+        check_callback("on_lost", on_lost)
         self._calls = calls
         self._ttl_s = ttl_s
         self._on_lost = on_lost
@@ -64,7 +65,14 @@ class Lease(AsyncBlock):
         self._kept_at = 0.0  # when the last successful keep-alive was sent
         self._valid_until = 0.0
         self._task: asyncio.Task[None] | None = None
-        self.id = 0
+        self._id = 0
+
+    @property
+    def id(self) -> int:
+        """The id, for `lease=`. Raises `RuntimeError` before the block: `lease=0` would make a record permanent."""
+        if not self._id:
+            raise RuntimeError("this lease is not granted yet: write `async with kv.lease(...) as lease`")
+        return self._id
 
     @property
     def ttl_s(self) -> float:
@@ -84,9 +92,11 @@ class Lease(AsyncBlock):
         return self.valid_for_s == 0.0
 
     async def __aenter__(self) -> Lease:
+        if self._task is not None and not self._task.done():
+            raise RuntimeError("this lease is in use already; make another one")
         self._loop = asyncio.get_running_loop()
         granted = await self._sent(self._calls.grant_lease(self._ttl_s))
-        self.id = granted.lease
+        self._id = granted.lease
         self._task = self._loop.create_task(self._keep())
         return self
 
@@ -120,7 +130,7 @@ class Lease(AsyncBlock):
     async def _adopt(self, lease: int) -> LeaseResult:
         """Begin to keep an existing lease alive."""
         self._loop = asyncio.get_running_loop()
-        self.id = lease
+        self._id = lease
         kept = await self._sent(self._calls.keep_lease(lease))
         self._ttl_s = kept.ttl_ms / 1000
         return kept

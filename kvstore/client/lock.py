@@ -13,7 +13,7 @@ The promises of a lock, and their limits:
 
 - While `lock.valid_for_s` is above 0, nobody else holds the lock. This process's clock counts that time, as for a lease
   (`lease.py`). There is one exception: somebody may end the lock from outside. If the holder's key is deleted (an
-  ordinary key, which `delete_prefix(b"")` also deletes), the next client gets the lock. The old holder notices when it
+  ordinary key, which `delete("", "")` also deletes), the next client gets the lock. The old holder notices when it
   next uses `lock.held`. If the holder's lease is revoked, it notices within a third of the time to live.
 - A holder that is paused, cut off or slow may lose the lock without knowing it. That is so with every lock that ends
   when its holder dies. So the lock alone does not prevent late writes. The next two do.
@@ -38,7 +38,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from kvstore.client.arguments import TIMEOUT_MAX_S, checked_wait, ttl_ms
+from kvstore.client.arguments import TIMEOUT_MAX_S, check_callback, checked_wait, ttl_ms
 from kvstore.client.blocks import AsyncBlock
 from kvstore.client.lease import Lease, LeaseCalls
 from kvstore.client.watch import Watch
@@ -115,6 +115,7 @@ class Lock(AsyncBlock):
         ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
         self._ttl_s = ttl_s
         self._wait_s = checked_wait(wait_s)
+        check_callback("on_lost", on_lost)
         self._on_lost = on_lost
         self._lease: Lease | None = None
         self.key = b""
@@ -184,6 +185,8 @@ class Lock(AsyncBlock):
     def _lost(self) -> None:
         if self.token and self._on_lost is not None:
             self._on_lost()
+        elif self.token:
+            _log.warning("lock %r is lost while its block still runs; another client may hold it now", self._name)
 
     async def _acquire(self, lease: Lease) -> None:
         kv, patience = self._client, _Patience(lease, self._wait_s)

@@ -181,6 +181,11 @@ class Sessions:
         self._renewing = Countdown(loop.call_later)
         self._closed = False
 
+    @property
+    def id(self) -> int:
+        """The id of the open session, or 0."""
+        return 0 if self._session is None else self._session.id
+
     def submit(self, call: WriteCall) -> None:
         """Number a write and send it, or let it wait in line. Raises `Unavailable` (`overloaded`) if the line is
         full."""

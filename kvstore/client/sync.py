@@ -16,7 +16,6 @@ import asyncio
 import concurrent.futures
 import functools
 import inspect
-import itertools
 import logging
 import os
 import re
@@ -35,6 +34,7 @@ from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import HANDLERS_AT_ONCE, DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
 from kvstore.client.queue.worker import LEASE_S
 from kvstore.client.transaction import Transaction
+from kvstore.client.turns import Attempts
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
@@ -412,7 +412,6 @@ class SyncClient:
     access_list = _blocking(Client.access_list)
     certificates_revoke = _blocking(Client.certificates_revoke)
     certificates_revoked = _blocking(Client.certificates_revoked)
-    _wait_for_others = _blocking(Client.wait_for_others)
 
     def transaction(self, *, timeout: float | None = None) -> SyncTransaction:
         """Return one attempt at a transaction that reads first and then writes.
@@ -439,20 +438,30 @@ class SyncClient:
 
         `body` is an ordinary function, and runs in the calling thread. `Client.run_transaction` says more.
         """
-        for attempt in itertools.count(1):
-            txn = self.transaction(timeout=timeout)
-            try:
-                with txn:
-                    result = body(txn)
-                    if inspect.iscoroutine(result):
-                        result.close()  # it has not begun
-                        raise TypeError("run_transaction of a blocking client: write `def`, not `async def`")
-                    return result
-            except Refused:
-                if not txn.conflicted or attempt >= attempts:
-                    raise
-            self._wait_for_others(attempt)
-        raise AssertionError("unreachable: the last attempt returns or raises")
+        thread = self._thread()
+        tries = Attempts(thread.client, attempts, timeout)
+
+        async def end_turn() -> None:
+            tries.end_turn()
+
+        try:
+            while True:
+                txn = SyncTransaction(thread, tries.begin())
+                try:
+                    with txn:
+                        result = body(txn)
+                        if inspect.iscoroutine(result):
+                            result.close()  # it has not begun
+                            raise TypeError("run_transaction of a blocking client: write `def`, not `async def`")
+                        return result
+                except Refused as error:
+                    if not txn.conflicted:
+                        raise
+                    refusal = error
+                thread.run(functools.partial(tries.wait_for_turn, refusal))
+        finally:
+            if tries.has_turn:
+                _leave(thread, end_turn)
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> Held[Lease]:
         """Return a lease for a `with` block. Records under it are deleted when the block ends, or if this process dies.
@@ -600,7 +609,10 @@ class SyncWatch(_Part[Watch]):
         return self
 
     def __next__(self) -> Event:
-        return self._thread.run(lambda: anext(self._part))
+        try:
+            return self._thread.run(lambda: anext(self._part))
+        except StopAsyncIteration:
+            raise StopIteration from None
 
     @property
     def next_revision(self) -> int:
@@ -608,7 +620,7 @@ class SyncWatch(_Part[Watch]):
         return self._part.next_revision
 
     def close(self) -> None:
-        """End the watch. May be called twice."""
+        """End the watch. May be called twice. A loop over it ends, also in another thread."""
         _leave(self._thread, self._part.close)
 
 

@@ -31,10 +31,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.client.arguments import bounds, check_int, checked_keys, lease_of
+from kvstore.client.arguments import bounds, check_int, checked_keys, deleted_prefix, lease_of
 from kvstore.client.blocks import AsyncBlock
 from kvstore.protocol.counter import combine, sum_after
-from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.errors import Conflict, InternalError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     INT64_MAX,
@@ -59,6 +59,7 @@ from kvstore.protocol.model import (
 
 Read = Callable[[Range, "float | None"], Awaitable[RangeResult]]
 Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
+FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
 
 class _RangeSeen(NamedTuple):
@@ -80,6 +81,7 @@ class Transaction(AsyncBlock):
         "_commit",
         "_conditions",
         "_covered",
+        "_find_changed",
         "_points",
         "_ranges",
         "_read",
@@ -91,7 +93,11 @@ class Transaction(AsyncBlock):
         "result",
     )
 
-    def __init__(self, read: Read, commit: Commit, timeout: float | None) -> None:
+    def __init__(
+        self, read: Read, commit: Commit, timeout: float | None, find_changed: FindChanged | None = None
+    ) -> None:
+        """`find_changed` finds the key that a `Conflict` names."""
+        self._find_changed = find_changed
         self._read = read
         self._commit = commit
         self._timeout = timeout
@@ -148,7 +154,7 @@ class Transaction(AsyncBlock):
 
     async def range(
         self,
-        start: Key = b"",
+        start: Key | None = None,
         end: Key | None = None,
         *,
         prefix: Key | None = None,
@@ -167,6 +173,7 @@ class Transaction(AsyncBlock):
         start, end = bounds(start, end, prefix)
         if end is None:
             end = key_after(start)
+        check_int("limit", limit)
         if limit < 0:
             raise ValueError("limit must not be negative")
         base, start, end, more = await self._read_range(start, end, limit, keys_only, reverse)
@@ -190,11 +197,14 @@ class Transaction(AsyncBlock):
         self._check_open()
         self._write(Delete(key))
 
-    async def delete_range(self, start: Key = b"", end: Key | None = None, *, prefix: Key | None = None) -> int:
+    async def delete_range(self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None) -> int:
         """Delete every key of a range or prefix at the commit. Returns how many keys there are.
 
-        The keys are read now, and the commit checks the range. Each key counts as one operation.
+        The keys are read now, and the commit checks the range. Each key counts as one operation. An empty prefix
+        raises `ValueError`.
         """
+        if prefix is not None or (start is None and end is None):
+            prefix = deleted_prefix(b"" if prefix is None else prefix)
         found = await self.range(start, end, prefix=prefix, keys_only=True)
         for record in found.records:
             self._write(Delete(record.key))
@@ -270,10 +280,10 @@ class Transaction(AsyncBlock):
         result = await self._commit(Txn(tuple(compares), writes), self._timeout)
         if not result.succeeded:
             self.conflicted = True
-            raise Refused(
+            raise Conflict(
                 "another client has changed something that this transaction read, so nothing was written: run it again "
                 "(run_transaction does that by itself)",
-                code="conflict",
+                key=await self._find_changed(compares, self._timeout) if self._find_changed else None,
             )
         self.result = result
 
@@ -390,4 +400,8 @@ def _as_added(write: Add, old: Record | None) -> Record:
 
 
 def _sum_text(add: Add, value: bytes | None) -> bytes:
-    return b"%d" % sum_after(add, value)
+    try:
+        return b"%d" % sum_after(add, value)
+    except Refused as refusal:
+        refusal.key = add.key
+        raise

@@ -363,7 +363,7 @@ def _too_large(revision: int) -> Refused:
 
 
 class Watch(AsyncBlock):
-    """An iterator over changes, made by `Client.watch`. It never ends by itself.
+    """An iterator over changes, made by `Client.watch`. It ends when `close` is called, and never by itself.
 
         async with kv.watch(prefix=b"order/") as watch:  # from here on, no change is missed
             async for event in watch:
@@ -380,6 +380,7 @@ class Watch(AsyncBlock):
         self._current_revision = 0  # the revision of the last event in `_current`
         self._current_bytes = 0
         self._next = stream.first
+        self._is_closed = False
 
     async def __aenter__(self) -> Watch:
         await self.standing()
@@ -397,7 +398,8 @@ class Watch(AsyncBlock):
             raise stream.error
 
     async def close(self) -> None:
-        """End the watch. May be called twice."""
+        """End the watch. May be called twice. A loop over it ends, also in another task, and gets no more events."""
+        self._is_closed = True
         self._stream.close(Unavailable("this watch was closed", code="closed"))
 
     def __del__(self) -> None:
@@ -421,8 +423,10 @@ class Watch(AsyncBlock):
         return self
 
     async def __anext__(self) -> Event:
-        while not self._current:
+        while not self._current and not self._is_closed:
             await self._load()
+        if self._is_closed:
+            raise StopAsyncIteration
         event = self._current.popleft()
         if self._current:
             self._next = event.revision + (self._current[0].revision > event.revision)
@@ -435,7 +439,7 @@ class Watch(AsyncBlock):
 
         If the watch has `marks`, there are also empty tuples. They mean that nothing has changed up to `next_revision`.
         """
-        while True:
+        while not self._is_closed:
             if not self._current:
                 is_mark = await self._load()
                 if is_mark and self._marks:
@@ -454,10 +458,12 @@ class Watch(AsyncBlock):
     async def _load(self) -> bool:
         """Take the next events from the stream. Returns True if there were none, only a newer revision."""
         stream = self._stream
-        while not stream.ready:
+        while not stream.ready and not self._is_closed:
             if stream.error is not None:
                 raise stream.error
             await stream.more()
+        if self._is_closed:
+            return False
         events, self._current_revision, self._current_bytes = stream.ready.popleft()
         self._current.extend(events)
         if not events:

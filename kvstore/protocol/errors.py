@@ -8,10 +8,20 @@ There are three families, because a caller can do three different things:
 
 Operators meet a fourth one, `StartupError`: a process that cannot start says why, and what to do.
 
+The errors that programs often handle have a class of their own, such as `Conflict`. The code decides the class, as the
+number of an `OSError` does: `Refused("…", code="conflict")` is a `Conflict`.
+
 A code never changes its meaning, but a message may change. `CODES` lists all codes.
 """
 
 from __future__ import annotations
+
+from typing import Self
+
+from kvstore.protocol.keys import show_key
+
+# A message shows this many characters of a key.
+_SHOWN_MAX = 200
 
 
 class KvError(Exception):
@@ -21,18 +31,27 @@ class KvError(Exception):
     - `message`: what happened and what to do next, for people.
     - `operation`: the path to the refused operation of a transaction. `(2,)` is its third operation, and `(2, 0)` is
       the first one of the transaction that is nested there. Empty if the error is not about a single operation.
+    - `key`: the key, or the start of the range, that the error is about. None if it is not about one.
     """
 
     default_code = "internal"
 
-    def __init__(self, message: str, *, code: str | None = None, operation: tuple[int, ...] = ()) -> None:
+    def __new__(cls, *_: object, code: str | None = None, **__: object) -> Self:
+        exact = _CLASSES.get(code or "", cls)
+        return super().__new__(exact if issubclass(exact, cls) else cls)
+
+    def __init__(
+        self, message: str, *, code: str | None = None, operation: tuple[int, ...] = (), key: bytes | None = None
+    ) -> None:
         super().__init__(message)
         self.code = code or self.default_code
         self.message = message
         self.operation = operation
+        self.key = key
 
     def __str__(self) -> str:
-        return f"{self.message} [{self.code}]"
+        about = f" (key: {show_key(self.key)[:_SHOWN_MAX]})" if self.key else ""
+        return f"{self.message}{about} [{self.code}]"
 
 
 class Refused(KvError):
@@ -46,10 +65,64 @@ class Refused(KvError):
         return self.code in _PASSING_CODES
 
 
+class Conflict(Refused):
+    """Others have changed what a transaction read, so it wrote nothing. `key` is one of the keys that changed."""
+
+    default_code = "conflict"
+
+
+class OutOfRange(Refused):
+    """An `Add` would take the number at `key` below its `min` or above its `max`."""
+
+    default_code = "out_of_range"
+
+
+class NotANumber(Refused):
+    """An `Add` has met a value at `key` that is not a whole number of 64 bits."""
+
+    default_code = "not_a_number"
+
+
+class RecordExists(Refused):
+    """There is a record at `key`, and this write may only create one."""
+
+    default_code = "record_exists"
+
+
+class LeaseNotFound(Refused):
+    """The lease has ended, or never existed. `key` is that of the record that should go under it, if there is one."""
+
+    default_code = "lease_not_found"
+
+
+class AccessDenied(Refused):
+    """The client's access key lacks a right. The message says which."""
+
+    default_code = "access_denied"
+
+
+class QuotaExceeded(Refused):
+    """The store is full. It takes deletes, and no new records."""
+
+    default_code = "quota_exceeded"
+
+
+class RevisionCompacted(Refused):
+    """The store has forgotten this revision. Read the records as they are now, and go on from there."""
+
+    default_code = "revision_compacted"
+
+
 class Unavailable(KvError):
     """The request did not take effect. The same request may succeed later."""
 
     default_code = "unavailable"
+
+
+class LockHeld(Unavailable):
+    """Others held the lock for as long as this caller would wait."""
+
+    default_code = "lock_held"
 
 
 class OutcomeUnknown(KvError):
@@ -70,6 +143,10 @@ class InternalError(KvError):
 
     default_code = "internal"
 
+
+_CLASSES: dict[str, type[KvError]] = {
+    kind.default_code: kind for kind in (*Refused.__subclasses__(), *Unavailable.__subclasses__())
+}
 
 # All codes, by family. Put a new code into the family whose advice fits it.
 REFUSED_CODES = frozenset(
@@ -126,7 +203,7 @@ REFUSED_CODES = frozenset(
         "stale_sequence",  # the client has said before that it needs no answer to this request
         "too_many_sessions",
         "session_full",  # too many answers that the client has not acknowledged
-        "conflict",  # an optimistic transaction met other writers until its retries ran out
+        "conflict",  # others have changed what an optimistic transaction read
         "member_exists",
         "member_unknown",
         "node_identity_changed",  # a known name came back with another node id

@@ -375,6 +375,9 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
         if isinstance(operand, str):
             force_setattr(self, "operand", value_bytes(operand, "operand"))
 
+    def __bool__(self) -> bool:
+        raise TypeError("only the store knows whether a condition holds: write `if kv.txn(compare=[condition])`")
+
 
 def _encode_range(part: Delete | Range | Compare, start: str) -> None:
     """Turn both ends of a range into bytes. `start` is the name of the field with its first key."""
@@ -686,18 +689,29 @@ class PutResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class DeleteResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
+    """In an `if`, the result is true if a record was deleted."""
+
     revision: int
     deleted: int
     prev: tuple[Record, ...] = ()
 
+    def __bool__(self) -> bool:
+        return self.deleted > 0
+
 
 class RangeResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """`revision` is that of the store when it read the range, even if the range itself was read at an older one."""
+    """`revision` is that of the store when it read the range, even if the range itself was read at an older one.
+
+    In an `if`, the result is true if the range has a record.
+    """
 
     revision: int
     records: tuple[Record, ...]
     count: int
     more: bool = False
+
+    def __bool__(self) -> bool:
+        return self.count > 0
 
     def is_from_backup(self, record: Record) -> bool:
         """Return whether a record of this result comes from a backup, and was not written since the restore.
@@ -726,9 +740,14 @@ class AppendResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=5):
+    """`succeeded` says whether the conditions held. In an `if`, the result counts as that."""
+
     revision: int
     succeeded: bool
     results: tuple[OperationResult, ...]
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
     @property
     def ranges(self) -> tuple[RangeResult, ...]:

@@ -117,6 +117,8 @@ class Batcher:
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
+        self._proposed_open = self._answered = 0  # requests
+        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # each with the `_answered` that it waits for
         self._pressed = False
         self._turn_due = False
         self._held_since: float | None = None
@@ -175,6 +177,16 @@ class Batcher:
             self._env.scheduler.call_soon(self._turn)
         if not self._pressed:
             self._press()
+
+    def after_earlier_writes(self, work: Callable[[], None]) -> None:
+        """Call `work` when as many writes have been answered as are unanswered now. That may be at once."""
+        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests, work))
+        self._note_answered(0)
+
+    def _note_answered(self, requests: int) -> None:
+        self._answered += requests
+        while self._barriers and self._barriers[0][0] <= self._answered:
+            self._barriers.popleft()[1]()
 
     def leadership_changed(self, leading: bool) -> None:
         """Refuse all waiting requests if this node no longer leads. Consensus answers those that were proposed."""
@@ -253,6 +265,7 @@ class Batcher:
         proposed_at = self._env.clock.monotonic()
         self.proposed_entries += 1
         self.proposed_requests += len(waiters)
+        self._proposed_open += len(waiters)
 
         def applied(results: Any, error: KvError | None) -> None:
             self._in_flight -= 1
@@ -273,6 +286,8 @@ class Batcher:
             else:
                 for (request_id, reply), result in zip(waiters, results, strict=True):
                     reply(codec.Answer(request_id, Raw(result)))
+            self._proposed_open -= len(waiters)
+            self._note_answered(len(waiters))
             if self._on_idle is not None and not self._in_flight:
                 on_idle, self._on_idle = self._on_idle, None
                 on_idle()
@@ -308,6 +323,7 @@ class Batcher:
         for entry in entries:
             for request_id, reply in entry.waiters:
                 reply(self._failure(request_id, error))
+        self._note_answered(sum(len(entry.waiters) for entry in entries))
 
     def _press(self) -> None:
         if self._pressed:

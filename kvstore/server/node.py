@@ -8,6 +8,7 @@ calls `reply` exactly once with the answer, at once or later on the loop:
   `not_leader` with the leader's address. If a client cannot reach that address, it asks the follower to pass the
   request on (`relay.py`);
 - reads are checked here, and go to `Reads`;
+- requests for a turn go to `Turns`, which may also make a write wait;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
 - status, membership and hand-over of leadership go to consensus.
 
@@ -31,6 +32,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import msgspec
@@ -39,6 +41,7 @@ from msgspec import Struct
 from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
+from kvstore.protocol.turns import is_turn
 from kvstore.raft.birth import Birth, born_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.storage_failure import StorageFailure, check_room
@@ -60,6 +63,7 @@ from kvstore.server.relay import Relay
 from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.screening import Screening
 from kvstore.server.slow_requests import SlowRequests
+from kvstore.server.turns import Turns
 from kvstore.server.watch import WatchHub
 from kvstore.shares import ADMINS
 from kvstore.state.access import NOBODY, Access
@@ -145,6 +149,7 @@ class ServerNode:
         self._log_clock: LogClock
         self._batcher: Batcher
         self._screening: Screening
+        self._turns: Turns
         self._reads: Reads
         self._watches: WatchHub
         self._relay: Relay
@@ -257,6 +262,7 @@ class ServerNode:
         self._running = False
         self._maintenance.stop()
         self._watches.stop()
+        self._turns.end_all(shutting_down())
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
@@ -283,6 +289,7 @@ class ServerNode:
         await self._recovery.stop()
         self._maintenance.stop()
         self._watches.stop()
+        self._turns.end_all(shutting_down())
         if self.listener is not None:
             self.listener.stop_accepting()
         if self._raft.is_leader and sum(member.voter for member in self._raft.members) > 1:
@@ -330,9 +337,10 @@ class ServerNode:
         return self._access.caller(NOBODY if connection is None else connection.actor)
 
     def gone(self, connection: ClientConnection) -> None:
-        """Forget the watches of a connection that was closed."""
+        """Forget the watches and turns of a connection that was closed."""
         if self._running:
             self._watches.gone(connection)
+            self._turns.gone(connection)
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
         """Return the status of this node. With `digest` it hashes the whole state, and may pause."""
@@ -416,6 +424,12 @@ class ServerNode:
         except Unavailable as error:
             reply(self._failure(frame.id, error))
             return
+        if not self._turns.begun or not self._turns.holds_back(
+            frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)
+        ):
+            self._submit(frame, mutation, reply, actor)
+
+    def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         if self._access.caller(actor) == ADMINS:
             self._batcher.submit(frame, reply, actor, ADMINS, operations_in(mutation))
         else:
@@ -435,7 +449,12 @@ class ServerNode:
             if frame.level not in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
                 raise Refused(f"there is no read level {frame.level}")
         except Refused as error:
-            reply(refusal(frame.id, error))
+            if not is_turn(frame.request):  # asked only here, so that reads do not pay for it
+                reply(refusal(frame.id, error))
+            elif self._raft.is_leader:
+                self._turns.handle(frame, reply, connection)
+            else:
+                reply(self._failure(frame.id, not_leading(self._raft)))
             return
         read = Waiting(frame.id, request, reply, connection, self.caller(connection))
         if frame.level == codec.ReadLevel.LOCAL:
@@ -612,6 +631,8 @@ class ServerNode:
         self.leader_changes += 1
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
         self._log_clock.forget_own()
+        if not leading:
+            self._turns.end_all(not_leading(self._raft))
         self._batcher.leadership_changed(leading)
 
     def _applied(self) -> None:
@@ -697,6 +718,7 @@ class ServerNode:
         self._reads = Reads(
             env, raft, lambda: self.machine, self._failure, self._log_clock.now_ms, self._report, self._slow
         )
+        self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
         self._relay = Relay(env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure)
         first_key = self.options.admin_key

@@ -31,6 +31,7 @@ from msgspec import Struct
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX
+from kvstore.protocol.turns import is_turn
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
 from kvstore.server.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
@@ -198,9 +199,9 @@ class Relay:
 
 def _weight_bytes(frame: codec.RelayableFrame) -> int:
     """Return how much of the stream a request takes. A read is rare here, and counts as the largest answer."""
-    if isinstance(frame, codec.Read):
+    if isinstance(frame, codec.Read) and not is_turn(frame.request):
         return max(len(frame.request), RESULT_BYTES_MAX)
-    size_bytes = len(frame.request) if isinstance(frame, codec.Write) else len(_encoder.encode(frame))
+    size_bytes = len(frame.request) if isinstance(frame, (codec.Write, codec.Read)) else len(_encoder.encode(frame))
     return max(size_bytes, UNANSWERED_BYTES_MAX // UNANSWERED_MAX)
 
 

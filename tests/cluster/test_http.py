@@ -109,7 +109,7 @@ async def test_a_full_store_accepts_deletions_and_then_writes_again(tmp_path: Pa
         assert status.alarms == ("quota",)
         assert (await kv.get(b"0", level="linearizable")) is not None
         # Deletions only move records into the history. Compaction removes them from there.
-        deleted = await kv.delete_prefix(b"")
+        deleted = await kv.delete(b"", b"")
         with pytest.raises(Refused):
             await kv.put(b"still", value)
         await kv.compact(deleted.revision)

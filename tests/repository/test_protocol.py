@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from enum import IntEnum
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgpack
 from msgspec import NODEFAULT, Raw, Struct
 from msgspec.structs import fields
 
 from kvstore.client.session import _REFUSED_BEFORE_THE_LOG
-from kvstore.protocol import codec, errors, model
+from kvstore.protocol import codec, errors, model, turns
 from kvstore.protocol.keys import key_bytes
 from tests.imports import ROOT
 from tests.kvstore.server.test_access import served
@@ -43,6 +43,7 @@ _LIMITS = {
 
 def _type(kind: Any, parts: dict[Any, None]) -> str:
     """Return the name of a type on the wire. Adds the structs and enums in it to `parts`."""
+    kind = get_args(kind)[0] if get_origin(kind) is Annotated else kind
     origin, inner = get_origin(kind), [each for each in get_args(kind) if each is not ...]
     if kind in _PLAIN or kind in _UNIONS:
         return _PLAIN.get(kind) or _UNIONS[kind]
@@ -77,7 +78,12 @@ def reference() -> Iterator[str]:
     def table(structs: Any, is_request: bool = False) -> Iterator[str]:
         yield "\n| tag | name | fields after the tag |\n|---:|---|---|"
         for struct in sorted(set(structs) - set(_ONLY_NODES), key=lambda each: each.__struct_config__.tag):
-            kinds = {"read": model.Read, "write": model.Mutation, "operation": model.Operation}
+            kinds = {
+                "turn": turns.TurnRequest,
+                "read": model.Read,
+                "write": model.Mutation,
+                "operation": model.Operation,
+            }
             uses = ", ".join(use for use, union in kinds.items() if struct in get_args(union))
             name = f"`{struct.__name__}`" + (f" *{uses}*" if is_request else "")
             yield f"| {struct.__struct_config__.tag} | {name} | {_fields(struct, parts)} |"
@@ -87,7 +93,7 @@ def reference() -> Iterator[str]:
     yield "\n### Frames of a node"
     yield from table(get_args(codec.ServerFrame))
     yield "\n### Requests and results\n\nAn *operation* may also stand in a `Txn`."
-    yield from table(get_args(model.Read) + get_args(model.Mutation), is_request=True)
+    yield from table(get_args(model.Read) + get_args(model.Mutation) + get_args(turns.TurnRequest), is_request=True)
     yield from table(get_args(model.Result))
     yield "\n### Parts without a tag\n\n| name | the fields of the array, or the numbers |\n|---|---|"
     done: set[Any] = set()

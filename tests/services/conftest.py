@@ -37,7 +37,7 @@ async def store(attacked: ClusterProcesses | None, tmp_path: Path, cheap_hashes:
     """An empty store in this process, or an empty cluster."""
     if attacked is not None:
         async with attacked.client() as client:
-            await client.delete_prefix(b"")
+            await client.delete(b"", b"")
             yield client
         return
     async with embedded_store(tmp_path / "store") as client, with_programs(client):

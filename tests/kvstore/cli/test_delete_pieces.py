@@ -29,7 +29,7 @@ async def test_a_deletion_too_large_for_one_request_works_in_pieces(
     async with embedded_store(tmp_path) as store:
         await fill(store, 30, 1000)
         monkeypatch.setattr(model, "REPLACED_MAX", 29)
-        for delete in (store.delete(*ALL), store.delete_prefix(b""), store.txn(success=[Delete(*ALL)])):
+        for delete in (store.delete(*ALL), store.txn(success=[Delete(*ALL)])):
             with pytest.raises(Refused, match="smaller ranges") as caught:
                 await delete
             assert caught.value.code == "range_too_large"

@@ -359,13 +359,9 @@ def test_one_watch_is_read_by_one_thread_at_a_time(kv: SyncClient) -> None:
         reading = pool.submit(next, watch)
         block_until(lambda: watch._part._stream._waiter)
         watch.close()
-        with pytest.raises(Unavailable) as caught:
+        with pytest.raises(StopIteration):
             reading.result(PATIENCE_S)
-        assert caught.value.code == "closed"
-    with pytest.raises(Unavailable):
-        next(revisions)
-    with pytest.raises(Unavailable):
-        next(watch)
+    assert list(revisions) == list(watch) == []
 
 
 def test_a_script_can_end_while_iterators_watches_and_locks_are_open(tmp_path: Path) -> None:

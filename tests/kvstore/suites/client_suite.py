@@ -221,10 +221,10 @@ class ClientSuite:
         value = random.Random(1).randbytes(300_000)
         for number in range(8):
             await kv.put(p + b"%d" % number, value)
-        whole = await kv.range(prefix=p)
-        assert whole.more
-        assert 0 < len(whole.records) < 8
-        assert whole.count == 8
+        page = await kv.range(prefix=p, limit=8)
+        assert page.more
+        assert 0 < len(page.records) < 8
+        assert page.count == len((await kv.range(prefix=p)).records) == 8
         assert [record.value async for record in kv.scan(prefix=p)] == [value] * 8
 
     async def test_the_largest_value_and_key(self, kv: Client, p: bytes) -> None:
@@ -591,9 +591,10 @@ class ClientSuite:
         async def loses(txn: Transaction) -> None:
             nonlocal tries
             tries += 1
-            await txn.get(p + b"a")
-            await kv.put(p + b"a", b"other")
-            txn.put(p + b"a", b"mine")
+            key = p + b"%d" % tries  # a turn is for the keys of the last attempt
+            await txn.get(key)
+            await kv.put(key, b"other")
+            txn.put(key, b"mine")
 
         async with refused("conflict"):
             await kv.run_transaction(loses, attempts=3)

@@ -112,7 +112,7 @@ class LockSuite(ClientSuite):
         for first in range(0, LEASE_KEYS_MAX, TXN_OPERATIONS_MAX):
             puts = [Put(prefix + b"%016d" % n, b"", dead) for n in range(first, first + TXN_OPERATIONS_MAX)]
             await other.txn(success=puts)
-        assert (await kv.range(prefix=prefix, keys_only=True)).more, "they do not fit"
+        assert (await kv.range(prefix=prefix, keys_only=True, limit=10**6)).more, "they do not fit"
         async with asyncio.timeout(PATIENCE_S):
             waiting = asyncio.ensure_future(self._hold(kv, p))
             await self._in_line(other, p, LEASE_KEYS_MAX + 1)

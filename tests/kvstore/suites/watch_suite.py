@@ -260,11 +260,11 @@ class WatchSuite(ClientSuite):
         watch, other = kv.watch(prefix=p), kv.watch(prefix=p)
         await watch.standing()
         await other.standing()
-        for end, watched in ((watch.close, watch), (kv.close, other)):
+        for end, watched, error in ((watch.close, watch, StopAsyncIteration), (kv.close, other, Unavailable)):
             reading = asyncio.ensure_future(take(watched, 1))
             await asyncio.sleep(0)
             await end()
-            with pytest.raises(Unavailable, match="closed"):
+            with pytest.raises(error, match="closed" if error is Unavailable else None):
                 await reading
 
     async def test_a_watch_goes_on_after_losing_its_connection(

@@ -1,0 +1,36 @@
+"""Finds the key that a refusal is about. The store names only the place of the operation in its request."""
+
+from __future__ import annotations
+
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import Add, Append, Delete, Put, Range, Txn
+
+# The codes that are about one key, and the operations that can cause each.
+_CAUSES: dict[str, tuple[type, ...]] = {
+    **dict.fromkeys(("out_of_range", "not_a_number", "overflow"), (Add,)),
+    **dict.fromkeys(("lease_not_found", "lease_full", "record_exists"), (Put, Append)),
+    **dict.fromkeys(("revision_compacted", "revision_in_future"), (Range,)),
+    **dict.fromkeys(("access_denied", "quota_exceeded"), (Put, Append, Add, Range, Delete)),
+}
+
+
+def refused_key(request: object, refusal: Refused) -> bytes | None:
+    """Return the key, the prefix or the start of the range of the refused operation.
+
+    Returns None if the refusal is not about one, or if both branches of a transaction have an operation that fits.
+    """
+    found = [request]
+    for at in refusal.operation:
+        branches = [branch for txn in found if isinstance(txn, Txn) for branch in (txn.success, txn.failure)]
+        found = [branch[at] for branch in branches if 0 <= at < len(branch)]
+    keys = {_key_of(operation) for operation in found if isinstance(operation, _CAUSES.get(refusal.code, ()))}
+    return keys.pop() if len(keys) == 1 else None
+
+
+def _key_of(operation: object) -> bytes:
+    if isinstance(operation, (Put, Add)):
+        return operation.key
+    if isinstance(operation, Append):
+        return operation.prefix
+    assert isinstance(operation, (Range, Delete))
+    return operation.start

@@ -1,0 +1,263 @@
+"""Lets transactions that had a conflict take turns, so that each of them commits at its next attempt.
+
+Without turns, one of 200 transactions on the same key wins, and 199 begin again. A slow one never wins. So after a
+conflict, a client tells the leader what its transaction reads and writes (`TakeTurn`), and waits for the answer.
+
+Rules
+- Two turns clash if one writes what the other reads. A turn begins when all earlier ones that clash with it have ended.
+- The client is told when the writes that came before its turn are applied. So its reads see them.
+- During a turn, a write of a key that the turn reads waits. It waits only for the turns that had begun when it came.
+  The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first.
+- A turn also ends with its connection, and after `hold_ms`. In the second case its client may be dead, so the other
+  turns of that client lose their places. A client that is alive asks again.
+- A turn counts only the keys that its access key may read and write. So nobody can delay a write that they could not
+  also undo. Each access key has a share of the turns and of the waiting writes (`kvstore/shares.py`).
+
+Turns decide only *when* a write is proposed. Whether a transaction commits is still decided by its conditions, in the
+log. So turns live in the leader's memory alone, and nothing is lost if they are. For the same reason some writes may
+pass during a turn: deletes of ranges, ends of leases, Redis commands, and writes beyond the limits below.
+
+While no turn has begun, a write costs one check of `Turns.begun`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from functools import partial
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.turns import EndTurn, TakeTurn, decode_turn, written_keys
+from kvstore.server.admission import ended
+from kvstore.server.batcher import Batcher
+from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
+from kvstore.shares import Usage
+from kvstore.state.access import NOBODY
+from kvstore.state.machine import Machine
+from kvstore.state.rights import Rights
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment
+
+# A turn counts as at least 1 KiB, so there are at most 1,024. More would not get their turn within the default timeout.
+TURNS_BYTES_MAX, _TURN_BYTES_MIN = 1024 * 1024, 1024
+# A write counts as at least 4 KiB, so at most 4,096 wait. All of them may go on in one turn of the loop.
+HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
+# Each written key is compared with this many ranges at most, and waits for this many turns.
+GUARDS_MAX = 32
+
+_Name = tuple[int, int, int]  # the actor, its session, and the number of a turn or of a write
+
+
+class _Waiter:
+    """A turn or a write. `go` is called when the turns before it have ended."""
+
+    __slots__ = ("go", "is_turn", "waits_for")
+
+    def __init__(self, go: Callable[[], None], *, is_turn: bool) -> None:
+        self.go = go
+        self.is_turn = is_turn
+        self.waits_for: set[_Turn] = set()
+
+    def wait_for(self, turn: _Turn) -> None:
+        self.waits_for.add(turn)
+        turn.behind[self] = None
+
+    def stop_waiting(self) -> None:
+        for turn in self.waits_for:
+            del turn.behind[self]
+        self.waits_for.clear()
+
+
+class _Turn:
+    def __init__(
+        self, request: TakeTurn, rights: Rights, actor: int, begin: Callable[[_Turn], None], timer: Countdown
+    ) -> None:
+        def is_own(start: bytes, end: bytes | None = None) -> bool:
+            may_write = rights.writes.hold(start, end) and not rights.appends.overlap(start, end)
+            return may_write and rights.reads.hold(start, end)
+
+        self.name = (actor, request.session, request.number)
+        self.hold_s = request.hold_ms / 1000
+        self.reads = set(filter(is_own, request.reads))
+        self.ranges = [(start, end) for start, end in request.ranges if is_own(start, end)]
+        self.writes = set(filter(is_own, request.writes))
+        self._sorted_writes = sorted(self.writes)
+        self.timer = timer
+        self.place = _Waiter(partial(begin, self), is_turn=True)
+        self.behind: dict[_Waiter, None] = {}  # in the order of their coming
+        self.answer: Callable[[KvError | bool], None] | None = None  # until the client is told
+        self.connection: ClientConnection | None = None
+        self.share = (0, 0)  # the caller, and the bytes that it holds
+
+    def disturbs(self, other: _Turn) -> bool:
+        """Return True if this turn writes what the other one reads."""
+        if not self.writes.isdisjoint(other.reads):
+            return True
+        keys = self._sorted_writes
+        for start, end in other.ranges:
+            at = bisect_left(keys, start)
+            if at < len(keys) and (not end or keys[at] < end):
+                return True
+        return False
+
+
+class Turns:
+    """Each node has one. Only that of the leader is used."""
+
+    def __init__(
+        self,
+        env: Environment,
+        machine: Callable[[], Machine],
+        batcher: Batcher,
+        failure: Callable[[int, KvError], codec.Failure],
+    ) -> None:
+        self._call_later = env.scheduler.call_later
+        self._machine = machine
+        self._batcher = batcher
+        self._failure = failure
+        self._turns: dict[_Name, _Turn] = {}
+        self._held: dict[_Name, _Waiter] = {}
+        self._turns_usage, self._held_usage = Usage(), Usage()
+        self._readers: dict[bytes, dict[_Turn, None]] = {}  # the turns that have begun, by the keys that they read
+        self._range_readers: dict[_Turn, None] = {}
+        self.begun: set[_Turn] = set()
+        """If this is empty, no write has to wait."""
+
+    def handle(self, frame: codec.Read, reply: Reply, connection: ClientConnection | None) -> None:
+        """Answer a `TakeTurn` or an `EndTurn`."""
+        actor = NOBODY if connection is None else connection.actor
+        access = self._machine().access
+        rights = access.rights(actor)
+        try:
+            request = decode_turn(frame.request)
+            if rights is None:
+                raise ended()
+        except Refused as error:
+            reply(refusal(frame.id, error))
+            return
+
+        def answer(outcome: KvError | bool) -> None:
+            if isinstance(outcome, KvError):
+                reply(self._failure(frame.id, outcome))
+            else:
+                reply(codec.Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, int(outcome))))))
+
+        known = self._turns.get((actor, request.session, request.number))
+        if isinstance(request, EndTurn):
+            if known is not None:
+                commit = self._held.get((actor, request.session, request.seq))
+                if commit is not None and known in self.begun:
+                    commit.stop_waiting()
+                    commit.go()
+                self._end([known])
+            answer(False)
+            return
+        if known is not None:  # the client has lost its connection, and asks again
+            self._end([known])
+        caller, size_bytes = access.caller(actor), max(len(frame.request), _TURN_BYTES_MIN)
+        if not self._turns_usage.allows(TURNS_BYTES_MAX, caller, size_bytes):
+            answer(share_used("transactions that wait for their turn"))
+            return
+        self._turns_usage.add(caller, size_bytes)
+        turn = _Turn(request, rights, actor, self._begin, Countdown(self._call_later))
+        turn.answer, turn.connection, turn.share = answer, connection, (caller, size_bytes)
+        for earlier in self._turns.values():
+            if earlier.disturbs(turn) or turn.disturbs(earlier):
+                turn.place.wait_for(earlier)
+        self._turns[turn.name] = turn
+        if turn.place.waits_for:
+            turn.timer.start(request.wait_ms / 1000, self._end, [turn])
+        else:
+            self._begin(turn)
+
+    def holds_back(self, write: codec.Write, mutation: model.Mutation, actor: int, go: Callable[[], None]) -> bool:
+        """Return True if the write has to wait for a turn. Then `go` is called later, once."""
+        before: dict[_Turn, None] = {}
+        for key in written_keys(mutation):
+            before.update(self._readers.get(key, ()))
+            for turn in self._range_readers:
+                if any(start <= key and (not end or key < end) for start, end in turn.ranges):
+                    before[turn] = None
+            if len(before) >= GUARDS_MAX:
+                break
+        if not before:
+            return False
+        machine, name = self._machine(), (actor, write.session, write.seq)
+        caller, size_bytes = machine.access.caller(actor), max(len(write.request), _HELD_BYTES_MIN)
+        if not self._held_usage.allows(HELD_BYTES_MAX, caller, size_bytes):
+            return False
+        if machine.refusal_of_write(mutation, actor) is not None:
+            return False  # a delay would tell a client without the right that somebody uses this key
+
+        def release() -> None:
+            self._held_usage.add(caller, -size_bytes)
+            self._held.pop(name, None)
+            go()
+
+        self._held_usage.add(caller, size_bytes)
+        waiter = self._held[name] = _Waiter(release, is_turn=False)
+        for turn in before:
+            waiter.wait_for(turn)
+        return True
+
+    def gone(self, connection: ClientConnection) -> None:
+        """End the turns of a connection that was closed."""
+        self._end([turn for turn in self._turns.values() if turn.connection is connection])
+
+    def end_all(self, error: KvError) -> None:
+        """End all turns, because this node no longer leads. The waiting writes go on, and are refused."""
+        self._end(list(self._turns.values()), error)
+
+    def _begin(self, turn: _Turn) -> None:
+        """Begin a turn that waits for no other."""
+        self.begun.add(turn)
+        for key in turn.reads:
+            readers = self._readers.setdefault(key, {})
+            if len(readers) < GUARDS_MAX:
+                readers[turn] = None
+        if turn.ranges and sum(len(other.ranges) for other in self._range_readers) + len(turn.ranges) <= GUARDS_MAX:
+            self._range_readers[turn] = None
+        turn.timer.start(turn.hold_s, self._overdue, turn)
+        self._batcher.after_earlier_writes(partial(_tell, turn, True))
+
+    def _overdue(self, turn: _Turn) -> None:
+        client = turn.name[:2]
+        waiting = [other for other in self._turns.values() if other.name[:2] == client and other not in self.begun]
+        self._end([turn, *waiting])
+
+    def _end(self, turns: list[_Turn], outcome: KvError | bool = False) -> None:
+        for turn in turns:  # first, so that none of them begins
+            turn.place.stop_waiting()
+            turn.timer.stop()
+            del self._turns[turn.name]
+            self._turns_usage.add(turn.share[0], -turn.share[1])
+        free: list[_Waiter] = []
+        for turn in turns:
+            self.begun.discard(turn)
+            self._range_readers.pop(turn, None)
+            for key in turn.reads:
+                readers = self._readers.get(key)
+                if readers is not None:
+                    readers.pop(turn, None)
+                    if not readers:
+                        del self._readers[key]
+            for waiter in turn.behind:
+                waiter.waits_for.remove(turn)
+                if not waiter.waits_for:
+                    free.append(waiter)
+            turn.behind.clear()
+        # Writes go first. Then the turns that begin now wait until these are applied.
+        for waiter in sorted(free, key=lambda waiter: waiter.is_turn):
+            waiter.go()
+        for turn in turns:
+            _tell(turn, outcome)
+
+
+def _tell(turn: _Turn, outcome: KvError | bool) -> None:
+    """Answer the `TakeTurn`, unless it has its answer."""
+    answer, turn.answer = turn.answer, None
+    if answer is not None:
+        answer(outcome)

@@ -1,0 +1,115 @@
+"""Mistakes that a program can easily make. Each has to raise, or to do what its author meant."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import Add, Client, Put, Refused, SyncTransaction, Txn
+from kvstore.protocol import model
+from tests.patience import PATIENCE_S
+
+
+@pytest.fixture
+async def kv(tmp_path: Path) -> AsyncIterator[Client]:
+    async with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv:
+        yield kv
+
+
+async def test_results_are_true_only_if_something_was_there(kv: Client) -> None:
+    assert [bool(await kv.txn([kvstore.absent("a")], [Put("a", "1")])) for _ in range(2)] == [True, False]
+    assert await kv.range(prefix="a", count_only=True)
+    assert [bool(await kv.delete("a")) for _ in range(2)] == [True, False]
+    assert not await kv.range(prefix="a")
+    with pytest.raises(TypeError, match="only the store knows"):
+        bool(kvstore.absent("a"))
+
+
+async def test_no_arguments_read_all_keys_and_never_delete_them(kv: Client) -> None:
+    async with kv.watch() as watch:
+        await kv.put("a", "1")
+        assert (await anext(watch)).key == b"a"
+    assert [record.key async for record in kv.scan()] == [b"a"]
+    with pytest.raises(ValueError, match="prefix="):
+        await anext(kv.scan("a"))
+    with pytest.raises(Refused, match="key_empty"):
+        await kv.range("")
+    async with kv.transaction() as txn:
+        for delete in (kv.delete_prefix(""), kv.delete_prefix(()), txn.delete_range(), txn.delete_range(prefix="")):
+            with pytest.raises(ValueError, match="every key"):
+                await delete
+    assert (await kv.range()).count == 1
+
+
+async def test_a_range_without_a_limit_is_whole_or_refused(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    for key in "abc":
+        await kv.put(key, b"x" * 600_000)
+    for reverse, keys in ((False, b"abc"), (True, b"cba")):
+        found = await kv.range(reverse=reverse)
+        assert (b"".join(record.key for record in found.records), found.count, found.more) == (keys, 3, False)
+    assert (await kv.range(limit=3)).more
+    with pytest.raises(Refused, match="result_too_large"):
+        await kv.range(sort=kvstore.SortBy.VERSION)
+    monkeypatch.setattr("kvstore.client.client.model", type("Limits", (), {**vars(model), "SCANNED_MAX": 2}))
+    with pytest.raises(Refused, match="range_too_large"):
+        await kv.range()
+
+
+async def test_refusals_have_a_class_and_name_their_key(kv: Client) -> None:
+    with pytest.raises(kvstore.OutOfRange, match=r'\(key: \("stock", 7\)\) \[out_of_range\]') as caught:
+        await kv.txn(success=[Put("a", "x"), Txn((), (Add(("stock", 7), -1, min=0),))], failure=[Put("b", "")])
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert (type(copy), str(copy)) == (kvstore.OutOfRange, str(caught.value))
+    with pytest.raises(kvstore.LeaseNotFound, match="key: a"):
+        await kv.put("a", "x", lease=77)
+
+    async def loses() -> None:
+        async with kv.transaction() as txn:
+            await txn.get("a")
+            await txn.get("b")
+            txn.put("c", "")
+            await kv.put("b", "x")
+
+    with pytest.raises(kvstore.Conflict, match="key: b"):
+        await loses()
+    with pytest.raises(kvstore.NotANumber, match="key: b"):
+        await kv.add("b", 1)
+
+
+async def test_closing_a_watch_ends_the_loop_of_its_reader(kv: Client) -> None:
+    async def read(events: AsyncIterator[object]) -> list[object]:
+        return [event async for event in events]
+
+    async with kv.watch("a") as one, kv.watch("a") as other:
+        readers = asyncio.gather(read(one), read(other.revisions()))
+        await kv.put("b", "")
+    assert list(await readers) == [[], []]
+
+
+async def test_a_lease_or_a_callback_that_would_do_nothing_is_refused(kv: Client) -> None:
+    async def never_awaited() -> None: ...
+
+    with pytest.raises(RuntimeError, match="async with"):
+        await kv.put("a", "", lease=kv.lease(10).id)
+    with pytest.raises(TypeError, match="async def"):
+        kv.lock("a", on_lost=never_awaited)
+
+
+def test_200_threads_transfer_between_two_accounts_and_a_closed_watch_ends(tmp_path: Path) -> None:
+    def transfer(txn: SyncTransaction) -> None:
+        for key, amount in (("a", -1), ("b", 1)):
+            record = txn.get(key)
+            txn.put(key, str(amount + (int(record.value) if record else 0)))
+
+    with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv, ThreadPoolExecutor(200) as pool:
+        with kv.watch("c") as watch:
+            reader = pool.submit(list, watch)
+            list(pool.map(lambda _: kv.run_transaction(transfer), range(200)))
+        assert reader.result(PATIENCE_S) == []
+        assert [record.value for record in kv.scan()] == [b"-200", b"200"]
