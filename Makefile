@@ -87,7 +87,7 @@ lint: $(VENV)/installed-to-test
 	@echo "ruff format --check"
 	@$(BIN)/ruff format --check .
 	@echo "mypy --strict"
-	@$(BIN)/mypy kvstore services bench examples
+	@$(BIN)/mypy kvstore services bench examples tests/kvstore/client/collection_types.py
 	@echo "python -m tests.prose"
 	@$(BIN)/python -m tests.prose
 

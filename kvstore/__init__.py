@@ -16,6 +16,14 @@ from __future__ import annotations
 
 from kvstore.client.arguments import lease_for
 from kvstore.client.client import Client
+from kvstore.client.collection import (
+    Change,
+    Collection,
+    CollectionWatch,
+    Item,
+    ItemKey,
+    TransactionCollection,
+)
 from kvstore.client.lease import Lease
 from kvstore.client.lock import Election, Lock
 from kvstore.client.pages import Page
@@ -23,7 +31,17 @@ from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
 from kvstore.client.queue.worker import Worker
-from kvstore.client.sync import DualClient, SyncClient, SyncElection, SyncTransaction, SyncTypedQueue, SyncWatch
+from kvstore.client.sync import (
+    DualClient,
+    SyncClient,
+    SyncCollection,
+    SyncCollectionWatch,
+    SyncElection,
+    SyncTransaction,
+    SyncTransactionCollection,
+    SyncTypedQueue,
+    SyncWatch,
+)
 from kvstore.client.tls import tls_of
 from kvstore.client.transaction import Transaction
 from kvstore.client.url import parse_cluster
@@ -42,6 +60,7 @@ from kvstore.protocol.errors import (
     OutOfRange,
     QuotaExceeded,
     RecordExists,
+    RecordMismatch,
     Refused,
     RevisionCompacted,
     StartupError,
@@ -106,7 +125,10 @@ __all__ = [
     "Append",
     "AppendResult",
     "BackupResult",
+    "Change",
     "Client",
+    "Collection",
+    "CollectionWatch",
     "CompactResult",
     "Compare",
     "Conflict",
@@ -118,6 +140,8 @@ __all__ = [
     "Ending",
     "Event",
     "InternalError",
+    "Item",
+    "ItemKey",
     "Job",
     "JobCounts",
     "JobLost",
@@ -156,6 +180,7 @@ __all__ = [
     "RangeResult",
     "Record",
     "RecordExists",
+    "RecordMismatch",
     "Refused",
     "Relation",
     "RevisionCompacted",
@@ -163,12 +188,16 @@ __all__ = [
     "SortBy",
     "StartupError",
     "SyncClient",
+    "SyncCollection",
+    "SyncCollectionWatch",
     "SyncElection",
     "SyncTransaction",
+    "SyncTransactionCollection",
     "SyncTypedQueue",
     "SyncWatch",
     "Target",
     "Transaction",
+    "TransactionCollection",
     "Txn",
     "TxnResult",
     "TypedJob",

@@ -6,11 +6,14 @@ An argument of a wrong type raises a `TypeError` that names it. A number out of 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from inspect import iscoroutinefunction
+from typing import Any, Literal
 
-from kvstore.protocol.keys import Key, key_bytes
+from kvstore.protocol.keys import Key, KeyPart, key_bytes
 from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, prefix_end
+
+Level = Literal["linearizable", "local"]
 
 # No caller waits through a longer outage, and a forgotten call does not live for ever.
 TIMEOUT_MAX_S = 3600.0
@@ -36,11 +39,11 @@ def bounds(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[byte
     return start, end
 
 
-def checked_keys(name: str, keys: Iterable[Key]) -> list[bytes]:
+def checked_keys(name: str, keys: Iterable[Key | KeyPart], encode: Callable[[Any], bytes] = key_bytes) -> list[bytes]:
     """Return several keys as bytes. A single key is refused: its letters or parts would silently count as keys."""
     if isinstance(keys, (str, bytes)) or (isinstance(keys, tuple) and not all(type(key) is bytes for key in keys)):
         raise TypeError(f'{name} must be a list, such as ["a", ("b", 1)]; a {type(keys).__name__} is a single key')
-    return [key_bytes(key) for key in keys]
+    return [encode(key) for key in keys]
 
 
 def deleted_prefix(prefix: Key) -> bytes:

@@ -21,7 +21,6 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
-    Collection,
     Generator,
     Iterable,
     Sequence,
@@ -29,19 +28,29 @@ from collections.abc import (
 from contextlib import AbstractContextManager, aclosing, suppress
 from functools import partial
 from inspect import isawaitable
-from typing import Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import asdict, replace
 
-from kvstore.client.arguments import bounds, check_int, checked_keys, checked_timeout, deleted_prefix, lease_of, ttl_ms
+from kvstore.client.arguments import (
+    Level,
+    bounds,
+    check_int,
+    checked_keys,
+    checked_timeout,
+    deleted_prefix,
+    lease_of,
+    ttl_ms,
+)
 from kvstore.client.call import AdminCall, Call, ReadCall
 from kvstore.client.cluster_file import ClusterFile
+from kvstore.client.collection import Collection, ItemKey, Layout
 from kvstore.client.connection import Connector
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
-from kvstore.client.pages import Page, cursor_after, page_bounds
+from kvstore.client.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
 from kvstore.client.pool import Route
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import TypedQueue
@@ -112,7 +121,9 @@ from kvstore.system.backoff import backoff_s
 from kvstore.system.installed import not_installed
 from kvstore.system.paths import absolute_path
 
-Level = Literal["linearizable", "local"]
+if TYPE_CHECKING:  # type checkers bring this module with them
+    from typing_extensions import TypeForm
+
 # For each level: its number in a request, and the nodes that may answer.
 _LEVELS: dict[str, tuple[int, Route]] = {
     "linearizable": (codec.ReadLevel.LINEARIZABLE, Route.ANY),
@@ -125,7 +136,6 @@ TRANSACTION_ATTEMPTS = 32
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
 # A thousand small records take some 100 KiB. A page of large ones is cut at the limit of a result, 1 MiB.
 SCAN_PAGE_RECORDS = 1000
-PAGE_RECORDS = 100  # as many as a person looks through
 _KEYS_AT_ONCE = 256  # this many of the longest keys fit into a request
 
 _T = TypeVar("_T")
@@ -371,6 +381,28 @@ class Client:
         """
         check_int("revision", revision)
         return expect(await self._write(Compact(revision), timeout), CompactResult)
+
+    # --- collections --------------------------------------------------------------------------------------------------
+
+    @overload
+    def collection(self, name: ItemKey) -> Collection[Any]: ...
+    @overload
+    def collection(self, name: ItemKey, kind: type[_T]) -> Collection[_T]: ...
+    @overload
+    def collection(self, name: ItemKey, kind: TypeForm[_T]) -> Collection[_T]: ...
+    def collection(self, name: ItemKey, kind: object = Any) -> Collection[Any]:
+        """Return the records whose keys begin with the part `name`, as a collection with values of the type `kind`.
+
+            scores = kv.collection("scores", list[int])
+            await scores.put("ada", [3, 5])  # the key in the store is ("scores", "ada")
+            print(await scores.get("ada"))
+
+        `kind` is a dataclass, a msgspec struct, or any other type that msgspec can read from JSON. Without it, the
+        values are plain JSON values. This call sends nothing, so a module can make its collections when it is imported.
+
+        Raises `TypeError` if `kind` is not such a type.
+        """
+        return Collection(self, Layout(name, kind))
 
     # --- leases -------------------------------------------------------------------------------------------------------
 
@@ -1007,9 +1039,9 @@ class Client:
         self,
         name: str,
         *,
-        read: Collection[Key] = (),
-        write: Collection[Key] = (),
-        append: Collection[Key] = (),
+        read: Iterable[Key] = (),
+        write: Iterable[Key] = (),
+        append: Iterable[Key] = (),
         retention_s: float = 0,
         admin: bool = False,
         secret: str = "",
@@ -1046,9 +1078,9 @@ class Client:
         self,
         name: str,
         *,
-        read: Collection[Key] | None = None,
-        write: Collection[Key] | None = None,
-        append: Collection[Key] | None = None,
+        read: Iterable[Key] | None = None,
+        write: Iterable[Key] | None = None,
+        append: Iterable[Key] | None = None,
         retention_s: float | None = None,
         admin: bool | None = None,
         timeout: float | None = None,
@@ -1320,7 +1352,7 @@ def _encode(request: model.Mutation | model.Read) -> bytes:
         raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
 
 
-def _with_append(request: SetAccess, append: Collection[Key] | None, retention_s: float | None) -> SetAccess:
+def _with_append(request: SetAccess, append: Iterable[Key] | None, retention_s: float | None) -> SetAccess:
     """Return the request that also sets these rights. If both are None, it works with clusters before version 8."""
     if append is None and retention_s is None:
         return request
@@ -1331,5 +1363,5 @@ def _with_append(request: SetAccess, append: Collection[Key] | None, retention_s
     )
 
 
-def _prefixes(prefixes: Collection[Key]) -> tuple[bytes, ...]:
+def _prefixes(prefixes: Iterable[Key]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(checked_keys("prefixes", prefixes)))

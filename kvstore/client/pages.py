@@ -16,6 +16,8 @@ from msgspec import Struct
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import key_after, prefix_end
 
+PAGE_RECORDS = 100  # as many as a person looks through
+
 _Item = TypeVar("_Item")
 _CHECKSUM_BYTES = 4
 

@@ -23,9 +23,10 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
+from kvstore.client.collection import Change, Collection, CollectionParts, ItemKey, Layout, TransactionCollection
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
@@ -39,6 +40,9 @@ from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Event, Put, TxnResult
+
+if TYPE_CHECKING:  # type checkers bring this module with them
+    from typing_extensions import TypeForm
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -319,10 +323,10 @@ def _watching(method: Callable[Concatenate[Client, P], Watch]) -> Callable[Conca
     return _told_as(call, "Watch", "SyncWatch")
 
 
-def _noting(method: Callable[Concatenate[Transaction, P], T]) -> Callable[Concatenate[SyncTransaction, P], T]:
+def _noting(method: Callable[Concatenate[Part, P], T]) -> Callable[Concatenate[_Calls[Part], P], T]:
     @_wraps(method)
-    def call(self: SyncTransaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return method(self._part, *args, **kwargs)
+    def call(self: _Calls[Part], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self._here()[1], *args, **kwargs)
 
     return call
 
@@ -412,6 +416,22 @@ class SyncClient:
     access_list = _blocking(Client.access_list)
     certificates_revoke = _blocking(Client.certificates_revoke)
     certificates_revoked = _blocking(Client.certificates_revoked)
+
+    @overload
+    def collection(self, name: ItemKey) -> SyncCollection[Any]: ...
+    @overload
+    def collection(self, name: ItemKey, kind: type[T]) -> SyncCollection[T]: ...
+    @overload
+    def collection(self, name: ItemKey, kind: TypeForm[T]) -> SyncCollection[T]: ...
+    def collection(self, name: ItemKey, kind: object = Any) -> SyncCollection[Any]:
+        """Return the records whose keys begin with the part `name`, as a collection with values of the type `kind`.
+
+            scores = kv.collection("scores", list[int])
+            scores.put("ada", [3, 5])
+
+        `Client.collection` says more.
+        """
+        return SyncCollection(self, Layout(name, kind))
 
     def transaction(self, *, timeout: float | None = None) -> SyncTransaction:
         """Return one attempt at a transaction that reads first and then writes.
@@ -750,6 +770,90 @@ class SyncTypedQueue(Generic[T]):
         """Delete a dead letter. Return False if there is none with this id."""
         thread, queue = self._here()
         return thread.run(lambda: queue.drop(id))
+
+
+class SyncCollection(CollectionParts[T]):
+    """A blocking `Collection`. Like its client, it can be shared by threads, and used after a fork."""
+
+    def __init__(self, client: SyncClient, layout: Layout[T]) -> None:
+        super().__init__(layout)
+        self._client = client
+
+    def _here(self) -> tuple[_Thread, Collection[T]]:
+        thread, client = self._client._here()
+        return thread, Collection(client, self._layout)
+
+    put = _blocking(Collection.put)
+    append = _blocking(Collection.append)
+    add = _blocking(Collection.add)
+    delete = _blocking(Collection.delete)
+    get = _blocking(Collection.get)
+    get_item = _blocking(Collection.get_item)
+    get_many = _blocking(Collection.get_many)
+    scan = _iterating(Collection.scan)
+    page = _blocking(Collection.page)
+
+    def watch(
+        self, *, prefix: ItemKey = (), from_revision: int = 0, prev: bool = False, timeout: float | None = None
+    ) -> SyncCollectionWatch[T]:
+        """Return an iterator over the changes of the collection, or of its keys that begin with `prefix`."""
+        below = self._layout.below(prefix)
+        watch = self._client.watch(prefix=below, from_revision=from_revision, prev=prev, timeout=timeout)
+        return SyncCollectionWatch(watch, self._layout)
+
+    def within(self, txn: SyncTransaction) -> SyncTransactionCollection[T]:
+        """Return the collection as a part of the transaction `txn`: `orders.within(txn).put(7, order)`."""
+        if not isinstance(txn, SyncTransaction):
+            raise TypeError(f"within needs a transaction of a blocking client, not {type(txn).__name__}")
+        thread, part = txn._here()
+        return SyncTransactionCollection(thread, TransactionCollection(part, self._layout))
+
+
+class SyncTransactionCollection(_Part[TransactionCollection[T]]):
+    """A blocking `TransactionCollection`."""
+
+    put = _noting(TransactionCollection.put)
+    append = _noting(TransactionCollection.append)
+    add = _noting(TransactionCollection.add)
+    delete = _noting(TransactionCollection.delete)
+    get = _blocking(TransactionCollection.get)
+    get_many = _blocking(TransactionCollection.get_many)
+    range = _blocking(TransactionCollection.range)
+
+
+class SyncCollectionWatch(Generic[T]):
+    """A blocking `CollectionWatch`."""
+
+    def __init__(self, watch: SyncWatch, layout: Layout[T]) -> None:
+        self._watch = watch
+        self._layout = layout
+
+    def __enter__(self) -> SyncCollectionWatch[T]:
+        self._watch.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Iterator[Change[T]]:
+        return self
+
+    def __next__(self) -> Change[T]:
+        return Change(self._layout, next(self._watch))
+
+    def revisions(self) -> Iterator[tuple[Change[T], ...]]:
+        """Iterate over the changes as tuples: all changes of one transaction together."""
+        for events in self._watch.revisions():
+            yield tuple([Change(self._layout, event) for event in events])
+
+    @property
+    def next_revision(self) -> int:
+        """See `Watch.next_revision`."""
+        return self._watch.next_revision
+
+    def close(self) -> None:
+        """End the watch. May be called twice."""
+        self._watch.close()
 
 
 class DualClient(Client):

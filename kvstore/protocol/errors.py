@@ -89,6 +89,12 @@ class RecordExists(Refused):
     default_code = "record_exists"
 
 
+class RecordMismatch(Refused):
+    """The record at `key` does not fit the type of the collection through which it was read."""
+
+    default_code = "record_mismatch"
+
+
 class LeaseNotFound(Refused):
     """The lease has ended, or never existed. `key` is that of the record that should go under it, if there is one."""
 
@@ -191,6 +197,7 @@ REFUSED_CODES = frozenset(
         "lease_not_found",  # it was never granted, was revoked, or has expired
         "lease_exists",
         "record_exists",  # an Append, or a put of an access key that may only append there, has met a record
+        "record_mismatch",  # a record does not fit the type of its collection; only the client finds this
         "lock_not_held",
         "quota_exceeded",  # the store is as large as its quota allows: it refuses new lasting records
         "lease_full",  # too many records under one lease

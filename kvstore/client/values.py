@@ -1,0 +1,105 @@
+"""The values of a collection: Python objects of one type, stored as JSON.
+
+msgspec checks types only when it decodes, and writes `nan` as `null`. So each value is decoded again before it is sent,
+and compared with the original. A value that passes comes back from every later read as it was written.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import reprlib
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from kvstore.protocol.errors import RecordMismatch
+from kvstore.protocol.keys import show_key
+from kvstore.protocol.model import Record
+
+T = TypeVar("T")
+
+# An error of msgspec may quote a value, which may have a megabyte. The path to the field is at its end.
+_REASON_CHARACTERS_MAX = 300
+# Bytes that are not UTF-8 raise a `UnicodeError`, and JSON that is nested too deeply a `RecursionError`.
+_UNREADABLE = (msgspec.DecodeError, UnicodeError, RecursionError)
+
+
+class Values(Generic[T]):
+    """Encodes and decodes the values of one type."""
+
+    def __init__(self, kind: Any) -> None:
+        """Raises `TypeError` if msgspec cannot use `kind` as a type."""
+        self.kind = kind
+        self.name = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
+        self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(kind)
+
+    def encode(self, key: bytes, value: T) -> bytes:
+        """Return `value` as JSON. `key` is for the message of an error.
+
+        Raises `TypeError` if the value has another type, and `ValueError` if a read would return another value.
+        """
+        try:
+            encoded = msgspec.json.encode(value)
+            difference = _difference(value, self._decoder.decode(encoded))
+        except (TypeError, msgspec.ValidationError) as error:
+            raise TypeError(self._refusal(key, error)) from None
+        except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
+            raise ValueError(self._refusal(key, error)) from None
+        if difference is not None:
+            path, given, read = difference
+            reason = f"`${path}` is {reprlib.repr(given)}, and would be read back as {reprlib.repr(read)}"
+            is_of_type = type(given) is type(read) or isinstance(given, float)
+            raise (ValueError if is_of_type else TypeError)(self._refusal(key, reason))
+        return encoded
+
+    def decode(self, record: Record) -> T:
+        """Return the value of a record. Raises `RecordMismatch`."""
+        try:
+            return self._decoder.decode(record.value)
+        except _UNREADABLE as error:
+            raise RecordMismatch(
+                f"the record {show_key(record.key)} does not fit the type {self.name}: {_short(error)}; "
+                "write it anew, delete it, or change the type",
+                key=record.key,
+            ) from None
+
+    def _refusal(self, key: bytes, reason: object) -> str:
+        return f"the value for {show_key(key)} cannot be stored as {self.name}: {_short(reason)}"
+
+
+def _short(reason: object) -> str:
+    text, half = str(reason), _REASON_CHARACTERS_MAX // 2
+    return text if len(text) <= _REASON_CHARACTERS_MAX else f"{text[:half]}…{text[-half:]}"
+
+
+def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
+    """Return the path to the first part that differs, and both forms of that part. Return None if there is none.
+
+    `==` is not enough: a class may compare only some of its fields, or none. A tuple may come back as a list.
+    """
+    kind = type(given)
+    parts: Iterable[tuple[object, Any, Any]]
+    if kind is str or kind is int:  # most parts
+        return None if given == read else ("", given, read)
+    if isinstance(given, (list, tuple)) and isinstance(read, (list, tuple)) and len(given) == len(read):
+        step, parts = "[{!r}]", zip(range(len(given)), given, read, strict=True)
+    elif isinstance(given, dict) and isinstance(read, dict) and given.keys() == read.keys():
+        step, parts = "[{!r}]", ((name, part, read[name]) for name, part in given.items())
+    elif kind is type(read) and (names := _field_names(given)) is not None:
+        step, parts = ".{}", ((name, getattr(given, name), getattr(read, name)) for name in names)
+    elif isinstance(given, datetime) and isinstance(read, datetime) and given.isoformat() == read.isoformat():
+        return None  # in the hour that a time zone has twice, a time is never equal to one of another zone
+    else:
+        return None if given == read else ("", given, read)
+    for name, given_part, read_part in parts:
+        if (found := _difference(given_part, read_part)) is not None:
+            return step.format(name) + found[0], found[1], found[2]
+    return None
+
+
+def _field_names(value: object) -> Iterable[str] | None:
+    if isinstance(value, msgspec.Struct):
+        return value.__struct_fields__
+    return [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else None

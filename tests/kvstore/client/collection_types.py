@@ -1,0 +1,67 @@
+"""The types that `mypy --strict` reveals for collections. `make lint` checks this file; nothing runs it.
+
+Each `type: ignore` marks a mistake that mypy must find: it reports a comment that is not needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from typing import Any, assert_type
+
+import kvstore
+from kvstore import Change, Item, ItemKey, Page
+
+
+@dataclass
+class Order:
+    total: int
+
+
+async def with_asyncio(kv: kvstore.Client, txn: kvstore.Transaction, other: kvstore.SyncTransaction) -> None:
+    orders = assert_type(kv.collection("orders", Order), kvstore.Collection[Order])
+    assert_type(kv.collection("a", dict[str, list[int]]), kvstore.Collection[dict[str, list[int]]])
+    assert_type(kv.collection("a", Order | str), kvstore.Collection[Order | str])
+    assert_type(kv.collection("a"), kvstore.Collection[Any])
+    assert_type(await orders.get(("ada", 1)), Order | None)
+    assert_type(await orders.get_item(1), Item[Order] | None)
+    assert_type(await orders.get_many([1, 2]), list[Order | None])
+    assert_type(await orders.append(Order(1)), ItemKey)
+    assert_type(orders.scan(), AsyncIterator[Item[Order]])
+    assert_type((await orders.page()).records[0].value, Order)
+    assert_type(await kv.collection("a", int).add(1, 1), int)
+    assert_type(await orders.within(txn).get(1), Order | None)
+    assert_type(await orders.within(txn).range(), list[Item[Order]])
+    async with orders.watch() as watch:
+        async for change in watch:
+            assert_type(change.value, Order | None)
+    await orders.put(1, "text")  # type: ignore[arg-type]
+    await orders.put(1.5, Order(1))  # type: ignore[arg-type]
+    await orders.add(1, 1)  # type: ignore[misc]
+    orders.put_op(1, "text")  # type: ignore[arg-type]
+    orders.within(txn).append("text")  # type: ignore[arg-type]
+    orders.within(other)  # type: ignore[arg-type]
+
+
+def blocking(kv: kvstore.SyncClient, txn: kvstore.SyncTransaction, other: kvstore.Transaction) -> None:
+    orders = assert_type(kv.collection("orders", Order), kvstore.SyncCollection[Order])
+    assert_type(kv.collection("a", Order | str), kvstore.SyncCollection[Order | str])
+    assert_type(kv.collection("a"), kvstore.SyncCollection[Any])
+    assert_type(orders.get(("ada", 1)), Order | None)
+    assert_type(orders.get_item(1), Item[Order] | None)
+    assert_type(orders.get_many([1, 2]), list[Order | None])
+    assert_type(orders.scan(), Iterator[Item[Order]])
+    assert_type(orders.page(), Page[Item[Order]])
+    assert_type(kv.collection("a", int).add(1, 1), int)
+    assert_type(kv.run_transaction(lambda txn: orders.within(txn).get(1)), Order | None)
+    assert_type(orders.within(txn).get_many([1]), list[Order | None])
+    assert_type(orders.within(txn).range(), list[Item[Order]])
+    with orders.watch() as watch:
+        assert_type(next(watch), Change[Order])
+        assert_type(watch.revisions(), Iterator[tuple[Change[Order], ...]])
+    orders.put(1, "text")  # type: ignore[arg-type]
+    orders.append("text")  # type: ignore[arg-type]
+    orders.add(1, 1)  # type: ignore[misc]
+    orders.within(txn).put(1, "text")  # type: ignore[arg-type]
+    orders.within(txn).add(1, 1)  # type: ignore[misc]
+    orders.within(other)  # type: ignore[arg-type]

@@ -1,0 +1,222 @@
+"""Collections: typed views of a prefix, for asyncio and blocking."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+
+import kvstore
+from kvstore import Client, Position, RecordMismatch
+from kvstore.client.values import Values
+from kvstore.protocol.model import Record
+from tests.stores import embedded_store
+
+
+@dataclass
+class Order:
+    buyer: str
+    total: int
+
+
+class Line(msgspec.Struct):
+    price: Decimal
+    weight: float | None = None
+
+
+@dataclass(eq=False)
+class Parcel:
+    lines: Sequence[Line] = ()
+    note: float | None = field(default=None, compare=False)
+
+
+@dataclass
+class RushOrder(Order):
+    hours: int
+
+
+ADA = Order("ada", 25)
+CIRCLE: list[object] = []
+CIRCLE.append(CIRCLE)
+
+
+@pytest.fixture
+async def kv(tmp_path: Path) -> AsyncIterator[Client]:
+    async with embedded_store(tmp_path / "data") as store:
+        yield store
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Order, ADA),
+        (Parcel, Parcel((Line(Decimal("1.10"), 2),))),
+        (Any, {"a": [1, 2.5, None, True, "é", 10**30]}),
+        (dict[int, bytes], {1: b"\xff"}),
+        (datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    ],
+)
+def test_a_value_of_the_type_is_read_back(kind: object, value: object) -> None:
+    values: Values[object] = Values(kind)
+    encoded = values.encode(b"k", value)
+    assert values.encode(b"k", values.decode(Record(b"k", encoded, 1, 1, 1))) == encoded
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "error", "told"),
+    [
+        (Order, Order("ada", "25"), TypeError, "$.total"),  # type: ignore[arg-type]
+        (Order, {"buyer": "ada", "total": 25}, TypeError, "would be read back as Order"),
+        (Order, RushOrder("ada", 25, 2), TypeError, "RushOrder"),
+        (Order, None, TypeError, "null"),
+        (int, True, TypeError, "bool"),
+        (str, b"ada", TypeError, "YWRh"),
+        (float, math.nan, ValueError, "nan"),
+        (Parcel, Parcel([Line(Decimal(1), math.inf)]), ValueError, "$.lines[0].weight"),
+        (Parcel, Parcel(note=math.nan), ValueError, "$.note"),
+        (Any, {1: "a"}, ValueError, "{'1': 'a'}"),
+        (Any, {"at": {1, 2}}, TypeError, "$['at']"),
+        (Any, object(), TypeError, "unsupported"),
+        (Any, CIRCLE, ValueError, "recursion"),
+        (str, "\ud800", ValueError, "surrogates"),
+    ],
+    ids=lambda _: "",
+)
+async def test_a_value_that_would_not_come_back_is_not_sent(
+    kind: Any, value: object, error: type[Exception], told: str
+) -> None:
+    things = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", kind)  # nobody listens there
+    with pytest.raises(error, match=r'\("things", 7\)') as refused:
+        await things.put(7, value)
+    assert told in str(refused.value)
+
+
+async def test_keys_stay_in_their_collection_and_in_their_order(kv: Client) -> None:
+    orders = kv.collection("orders", Order)
+    keys: list[kvstore.ItemKey] = [("ada", 9), ("ada", 10), "ada/x", 3]
+    for key in keys:
+        await orders.put(key, ADA)
+    for neighbour in ("order", "orders2", "orders\0"):
+        await kv.collection(neighbour).put(1, "not an order")
+
+    async def found(**bounds: Any) -> list[kvstore.ItemKey]:
+        return [item.key async for item in orders.scan(**bounds)]
+
+    assert await found() == keys
+    assert await found(prefix="ada", reverse=True) == [("ada", 10), ("ada", 9)]
+    assert await found(start=("ada", 10), end=3) == keys[1:3]
+    assert await found(prefix="ada", after=("ada", 9), end=99) == [("ada", 10)]
+    assert await found(prefix="ada", after=3) == []
+    first = await orders.page(limit=3)
+    last = await orders.page(limit=3, cursor=first.cursor)
+    assert ([item.key for item in first.records + last.records], last.cursor) == (keys, None)
+    assert await orders.get_many([3, 4, ("ada", 9)]) == [ADA, None, ADA]
+    assert [await orders.delete((3,)), await orders.delete(3)] == [True, False]
+    with pytest.raises(TypeError, match="single key"):
+        await orders.get_many(("ada", 9))
+    with pytest.raises(TypeError, match="collection of int"):
+        await orders.add(3, 1)  # type: ignore[misc]
+    with pytest.raises(ValueError, match="empty"):
+        await orders.put((), ADA)
+
+
+@pytest.mark.parametrize("stored", [b'{"buyer": "ada"}', b'{"buyer": "\xff"}', b'{"x":' + b"[" * 100_000], ids=len)
+async def test_a_record_that_does_not_fit_names_its_key_and_stops_no_loop(kv: Client, stored: bytes) -> None:
+    orders = kv.collection("orders", Order)
+    async with orders.watch() as watch:
+        stray = kvstore.Put(kvstore.key_bytes(orders.prefix) + b"\xff", b"")
+        await kv.txn(success=[kvstore.Put(("orders", 1), stored), orders.put_op(2, ADA), stray])
+        changes = [await anext(watch) for _ in range(3)]
+    for bad, good, not_a_tuple in (changes, [item async for item in orders.scan()], (await orders.page()).records):
+        with pytest.raises(RecordMismatch, match=r'\("orders", 1\) does not fit the type Order') as error:
+            _ = bad.value
+        assert (error.value.key, error.value.code) == (orders.key(1), "record_mismatch")
+        assert (bad.key, good.key, good.value) == (1, 2, ADA)
+        with pytest.raises(RecordMismatch, match="not a tuple"):
+            _ = not_a_tuple.key
+
+    async def read(txn: kvstore.Transaction) -> None:
+        orders.within(txn).delete(2)
+        await orders.within(txn).get(1)
+
+    for call in (orders.get(1), orders.get_many([2, 1]), kv.run_transaction(read)):
+        with pytest.raises(RecordMismatch):
+            await call
+    assert await orders.get(2) == ADA
+
+
+async def test_collections_take_part_in_both_kinds_of_transactions(kv: Client) -> None:
+    orders, stock, log = kv.collection("orders", Order), kv.collection("stock", int), kv.collection("log", str)
+    assert await stock.add("cup", 2) == 2
+    opened = await log.append("opened", prefix="cup")
+
+    async def sell() -> kvstore.TxnResult:
+        writes: list[kvstore.Operation] = [stock.add_op("cup", -1, min=0), log.append_op("sold", prefix="cup")]
+        return await kv.txn([orders.absent(1)], [*writes, orders.put_op(1, ADA)], [orders.get_op(1)])
+
+    assert (await sell()).succeeded
+    item = orders.decode((await sell()).ranges[0].records[0])
+    assert (await kv.txn([orders.present(1), orders.unchanged(item.key, item.revision)])).succeeded
+    attempts = []
+
+    async def cancel(txn: kvstore.Transaction) -> None:
+        attempts.append([each.value for each in await orders.within(txn).range()])
+        if len(attempts) == 1:
+            await orders.put(1, Order("grace", 1))
+        orders.within(txn).delete(1)
+        stock.within(txn).add("cup", 1)
+        log.within(txn).append("cancelled", prefix="cup")
+        assert await orders.within(txn).get_many([1]) == [None]
+
+    await kv.run_transaction(cancel)
+    assert attempts == [[ADA], [Order("grace", 1)]]
+    assert await stock.get("cup") == 2
+    later = [(each.key, each.value) async for each in log.scan(prefix="cup", after=opened)]
+    assert later == [(("cup", Position(item.revision)), "sold"), (("cup", Position(kv.revision)), "cancelled")]
+
+
+async def test_every_write_passes_on_its_time_to_live(kv: Client) -> None:
+    notes = kv.collection("notes")
+    await notes.put(1, "a", ttl=60)
+    await notes.append("a", ttl=60)
+    await kv.txn(success=[notes.put_op(2, "a", ttl=60), notes.append_op("a", ttl=60)])
+    async with kv.transaction() as txn:
+        notes.within(txn).put(3, "a", ttl=60)
+        notes.within(txn).append("a", ttl=60)
+    assert [item.record.lease != 0 async for item in notes.scan()] == [True] * 6
+
+
+def test_a_blocking_collection_outlives_the_thread_of_its_client(tmp_path: Path) -> None:
+    kv = kvstore.open_embedded_sync(tmp_path / "data")
+    orders = kv.collection("orders", Order)
+    with kv:
+        orders.put(1, ADA)
+    with kv, orders.watch(prev=True) as watch:
+        with kv.transaction() as txn:
+            assert orders.within(txn).get(1) == ADA
+            orders.within(txn).delete(1)
+            orders.within(txn).put(2, ADA)
+        changes = [(each.key, each.deleted, each.value, each.prev) for each in next(watch.revisions())]
+        assert changes == [(1, True, None, ADA), (2, False, ADA, None)]
+        assert watch.next_revision == kv.revision + 1
+        assert [item.key for item in orders.scan()] == [2]
+        watch.close()
+        assert list(watch) == []
+
+
+@pytest.mark.parametrize("name", ["Collection", "TransactionCollection", "CollectionWatch"])
+def test_the_blocking_forms_have_the_same_calls(name: str) -> None:
+    def calls(kind: type) -> dict[str, list[str]]:
+        found = inspect.getmembers(kind, inspect.isfunction)
+        return {call: list(inspect.signature(made).parameters) for call, made in found if not call.startswith("_")}
+
+    assert calls(getattr(kvstore, f"Sync{name}")) == calls(getattr(kvstore, name))
