@@ -17,7 +17,7 @@ from contextlib import suppress
 
 import kvstore
 
-CLOCK = b"clock/now"
+CLOCK = "clock/now"
 TERM_S = 3.0  # the others wait this long for a leader that died, and a second or two more
 
 
@@ -34,11 +34,11 @@ async def main(name: str) -> None:
 
 async def lead(kv: kvstore.Client, name: str) -> None:
     """Wait until nobody else leads. Then tick until somebody else does."""
-    async with kv.election("clock").campaign(name.encode(), ttl_s=TERM_S) as term:
+    async with kv.election("clock").campaign(name, ttl_s=TERM_S) as term:
         while True:
             now = f"{time.strftime('%H:%M:%S')} by {name}"
             # A leader that was paused may have lost the election without knowing it. Then this changes nothing.
-            tick = await kv.txn(compare=[term.held], success=[kvstore.Put(CLOCK, now.encode())])
+            tick = await kv.txn(compare=[term.held], success=[kvstore.Put(CLOCK, now)])
             if not tick.succeeded:
                 return
             await asyncio.sleep(1.0)
@@ -47,7 +47,7 @@ async def lead(kv: kvstore.Client, name: str) -> None:
 async def show(kv: kvstore.Client) -> None:
     """Print who leads, now and after each change."""
     async for leader in kv.election("clock").observe():
-        print(f"{leader.value.decode()} leads" if leader is not None else "nobody leads", flush=True)
+        print(f"{leader.text} leads" if leader is not None else "nobody leads", flush=True)
 
 
 if __name__ == "__main__":

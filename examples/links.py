@@ -14,17 +14,25 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse, RedirectResponse
-from pydantic import BaseModel
 
 import kvstore
 
-LINK, VISITS = b"link/", b"visits/"
 PAGE = 50  # links
 
+
+@dataclass
+class Link:
+    url: str
+    days: int | None = None
+
+
 kv = kvstore.connect() if "KVSTORE_URL" in os.environ else kvstore.open_embedded("links.data")
+links = kv.collection("links", Link)
+visits = kv.collection("visits", int)
 
 
 @asynccontextmanager
@@ -36,48 +44,39 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
-class Link(BaseModel):
-    url: str
-    days: int | None = None
-
-
 @app.put("/links/{name}")
 async def make(name: str, link: Link) -> Link:
     """Make a link. A caller that gets no answer sends the same again."""
-    key, value = LINK + name.encode(), link.model_dump_json().encode()
-    lease = (await kv.grant_lease(link.days * 24 * 3600)).lease if link.days else 0
+    if link.days is not None and not 1 <= link.days <= 3650:
+        raise HTTPException(422, "A link can end after 1 to 3650 days.")
+    ttl = link.days * 24 * 3600 if link.days else None
     made = await kv.txn(
-        compare=[kvstore.absent(key)],
-        success=[kvstore.Put(key, value, lease), kvstore.Put(VISITS + name.encode(), b"0", lease)],
-        failure=[kvstore.Range(key)],
+        compare=[links.absent(name)],
+        success=[links.put_op(name, link, ttl=ttl), visits.put_op(name, 0, ttl=ttl)],
     )
-    if not made.succeeded:
-        if lease:
-            await kv.revoke_lease(lease)
-        if made.ranges[0].records[0].value != value:
-            raise HTTPException(409, "This name leads to another address.")
+    if not made.succeeded and await links.get(name) != link:
+        raise HTTPException(409, "This name leads to another address.")
     return link
 
 
 @app.get("/links")
-async def links(after: str = "") -> dict[str, object]:
-    """List a page of links. `?after=NAME` continues after the last name of the page before."""
-    start = LINK + after.encode() + b"\0" if after else LINK  # the first key that comes after that link's
-    page = await kv.range(start, kvstore.prefix_end(LINK), limit=PAGE)
-    found = {each.key.removeprefix(LINK).decode(): Link.model_validate_json(each.value) for each in page.records}
-    return {"links": found, "next": list(found)[-1] if page.more else None}
+async def listed(cursor: str | None = None) -> dict[str, object]:
+    """List a page of links. `?cursor=…` with the `next` of a page gives the page after it."""
+    try:
+        page = await links.page(limit=PAGE, cursor=cursor)
+    except ValueError:
+        raise HTTPException(400, "This is not the cursor of a page.") from None
+    return {"links": {item.key: item.value for item in page.records}, "next": page.cursor}
 
 
 @app.get("/{name}")
 async def visit(name: str) -> RedirectResponse:
-    key = LINK + name.encode()
-    record = await kv.get(key)
-    if record is None:
+    link = await links.get(name)
+    if link is None:
         raise HTTPException(404, "There is no such link.")
-    # The link may have ended since. Then its visits are not counted any more.
-    is_there = kvstore.unchanged(key, record.mod_revision)
-    await kv.txn(compare=[is_there], success=[kvstore.Add(VISITS + name.encode(), 1)])
-    return RedirectResponse(Link.model_validate_json(record.value).url)
+    # The link may have ended since. Without the condition, a new counter would stay for ever.
+    await kv.txn(compare=[visits.present(name)], success=[visits.add_op(name, 1)])
+    return RedirectResponse(link.url)
 
 
 @app.exception_handler(kvstore.OutcomeUnknown)

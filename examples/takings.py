@@ -19,14 +19,14 @@ from aiohttp import web
 
 import kvstore
 
-CURSOR, SUMS = b"cursor", b"sum/"
+CURSOR, SUMS = "cursor", "sums"
 QUERY = {"type": "order.placed,refund.succeeded"}
 
 
 async def take_page(kv: kvstore.Client, orders: aiohttp.ClientSession) -> bool:
     """Count the next page of events. Return whether more are waiting."""
     cursor = await kv.get(CURSOR)
-    after = {"starting_after": cursor.value.decode()} if cursor else {}
+    after = {"starting_after": cursor.text} if cursor else {}
     async with orders.get("/v1/events", params=QUERY | after) as answer:
         if answer.status in (401, 403, 410):  # a person has to decide: the token is gone, or events are
             raise RuntimeError((await answer.json(content_type=None))["detail"])
@@ -42,16 +42,16 @@ async def take_page(kv: kvstore.Client, orders: aiohttp.ClientSession) -> bool:
         else:  # event.unreadable: the sums may lack something
             sums["unreadable events"] += 1
     if page["next_cursor"] != after.get("starting_after"):
-        adds = [kvstore.Add(SUMS + name.encode(), amount) for name, amount in sums.items()]
+        adds = [kv.collection(SUMS, int).add_op(name, amount) for name, amount in sums.items()]
         # If another copy of this program has counted the page meanwhile, the comparison fails.
         unchanged = kvstore.unchanged(CURSOR, cursor.mod_revision if cursor else 0)
-        await kv.txn([unchanged], [*adds, kvstore.Put(CURSOR, page["next_cursor"].encode())])
+        await kv.txn([unchanged], [*adds, kvstore.Put(CURSOR, page["next_cursor"])])
     return bool(page["has_more"])
 
 
 async def read_sums(kv: kvstore.Client) -> dict[str, int]:
     """Return all sums. Money is in minor units."""
-    return {one.key.removeprefix(SUMS).decode(): int(one.value) async for one in kv.scan(prefix=SUMS)}
+    return {str(item.key): item.value async for item in kv.collection(SUMS, int).scan()}
 
 
 async def main(orders_url: str, port: int) -> None:

@@ -19,44 +19,40 @@ import kvstore
 
 TICKETS = 100
 PAGE = 20  # orders
-SOLD = b"tickets/sold"
-ORDER = b"order/"
+SOLD = "tickets/sold"
 
 
 def create_app(store: kvstore.SyncClient | None = None) -> Flask:
     """Return the application. A test passes a store of its own."""
     kv = store if store is not None else open_store()
+    buyers = kv.collection("buyers", str)  # by the number of the order
     app = Flask(__name__)
 
     @app.put("/orders/<number>")
     def buy(number: str) -> ResponseReturnValue:
         """Sell one ticket. The buyer chooses the order's number, and sends it again if no answer comes."""
-        key, buyer = ORDER + number.encode(), request.form["buyer"]
+        buyer = request.form["buyer"]
         try:
             sale = kv.txn(
-                compare=[kvstore.absent(key)],
-                success=[kvstore.Add(SOLD, 1, max=TICKETS), kvstore.Put(key, buyer.encode())],
-                failure=[kvstore.Range(key)],
+                compare=[buyers.absent(number)],
+                success=[kvstore.Add(SOLD, 1, max=TICKETS), buyers.put_op(number, buyer)],
             )
-        except kvstore.Refused as refusal:
-            if refusal.code != "out_of_range":
-                raise
+        except kvstore.OutOfRange:
             return {"problem": "All tickets are sold."}, 409
         if sale.succeeded:
             return {"number": number, "buyer": buyer}, 201
-        (earlier,) = sale.ranges[0].records
-        if earlier.value.decode() != buyer:
+        if buyers.get(number) != buyer:
             return {"problem": "Somebody else has an order with this number."}, 409
         return {"number": number, "buyer": buyer}, 200
 
     @app.get("/orders")
     def orders() -> ResponseReturnValue:
-        """List a page of orders. `?after=NUMBER` continues after the last number of the page before."""
-        after = request.args.get("after", "").encode()
-        start = ORDER + after + b"\0" if after else ORDER  # the first key that comes after that order's
-        page = kv.range(start, kvstore.prefix_end(ORDER), limit=PAGE)
-        found = [{"number": each.key[len(ORDER) :].decode(), "buyer": each.value.decode()} for each in page.records]
-        return {"orders": found, "next": found[-1]["number"] if page.more else None}
+        """List a page of orders. `?cursor=…` with the `next` of a page gives the page after it."""
+        try:
+            page = buyers.page(limit=PAGE, cursor=request.args.get("cursor"))
+        except ValueError:
+            return {"problem": "This is not the cursor of a page."}, 400
+        return {"orders": [{"number": item.key, "buyer": item.value} for item in page.records], "next": page.cursor}
 
     @app.errorhandler(kvstore.OutcomeUnknown)
     @app.errorhandler(kvstore.Unavailable)

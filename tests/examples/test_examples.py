@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import runpy
 import shlex
 import subprocess
 import sys
@@ -64,6 +65,31 @@ async def answers(url: str) -> None:
     await until(asked, PATIENCE_S, f"an answer from {url}")
 
 
+# --- a wallet -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_wallet_takes_forty_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    text = (EXAMPLES / "wallet.py").read_text(encoding="utf-8")
+    assert len(text.splitlines()) <= 40
+    assert [word for word in ('b"', ".encode", "json") if word in text] == []
+    monkeypatch.chdir(tmp_path)
+    wallet = runpy.run_path(str(EXAMPLES / "wallet.py"))
+    assert capsys.readouterr().out.splitlines() == [
+        "'grace' now has 300 cents",
+        "'grace' now has 250 cents",
+        "Entry(other='grace', cents=-300)",
+        "Entry(other='grace', cents=50)",
+    ]
+    with wallet["kv"]:
+        with pytest.raises(kvstore.OutOfRange):
+            wallet["transfer"]("grace", "ada", 251)
+        wallet["transfer"]("grace", "ada/x", 1)
+        assert wallet["balances"].get_many(["ada", "ada/x", "grace"]) == [750, 1, 249]
+        assert len(list(wallet["entries"].scan(prefix="ada"))) == 2
+
+
 # --- a ticket sale with Flask -----------------------------------------------------------------------------------------
 
 
@@ -87,11 +113,12 @@ def test_no_ticket_is_sold_twice(tmp_path: Path) -> None:
         with ThreadPoolExecutor(8) as pool:
             codes = list(pool.map(buy, range(tickets.TICKETS + 10)))
         assert (codes.count(201), codes.count(409)) == (tickets.TICKETS, 10)
-        client, listed, after = app.test_client(), [], ""
-        while after is not None:
-            page = client.get("/orders", query_string={"after": after}).get_json()
-            listed += [int(order["number"]) for order in page["orders"]]
-            after = page["next"]
+        client = app.test_client()
+        pages = [client.get("/orders").get_json()]
+        while pages[-1]["next"] is not None:
+            pages.append(client.get("/orders", query_string={"cursor": pages[-1]["next"]}).get_json())
+        listed = [int(order["number"]) for page in pages for order in page["orders"]]
+        assert client.get("/orders?cursor=nonsense").status_code == 400
         assert listed == [number for number, code in enumerate(codes) if code == 201]
 
 
@@ -126,7 +153,7 @@ async def test_short_links_start_with_uvicorn(tmp_path: Path) -> None:
             assert (await client.put("/links/py", json=link | {"days": None})).status_code == 409
             assert (await client.get("/py")).headers["location"] == link["url"]
             assert (await client.get("/links")).json() == {"links": {"py": link}, "next": None}
-            assert (await client.get("/links?after=py")).json() == {"links": {}, "next": None}
+            assert (await client.get("/links?cursor=nonsense")).status_code == 400
             assert (await client.get("/pie")).status_code == 404
 
 
