@@ -38,8 +38,7 @@ async def lead(kv: kvstore.Client, name: str) -> None:
         while True:
             now = f"{time.strftime('%H:%M:%S')} by {name}"
             # A leader that was paused may have lost the election without knowing it. Then this changes nothing.
-            tick = await kv.txn(compare=[term.held], success=[kvstore.Put(CLOCK, now)])
-            if not tick.succeeded:
+            if not await kv.txn(compare=[term.held], success=[kvstore.Put(CLOCK, now)]):
                 return
             await asyncio.sleep(1.0)
 

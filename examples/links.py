@@ -54,7 +54,7 @@ async def make(name: str, link: Link) -> Link:
         compare=[links.absent(name)],
         success=[links.put_op(name, link, ttl=ttl), visits.put_op(name, 0, ttl=ttl)],
     )
-    if not made.succeeded and await links.get(name) != link:
+    if not made and await links.get(name) != link:
         raise HTTPException(409, "This name leads to another address.")
     return link
 

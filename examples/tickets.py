@@ -39,7 +39,7 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
             )
         except kvstore.OutOfRange:
             return {"problem": "All tickets are sold."}, 409
-        if sale.succeeded:
+        if sale:
             return {"number": number, "buyer": buyer}, 201
         if buyers.get(number) != buyer:
             return {"problem": "Somebody else has an order with this number."}, 409

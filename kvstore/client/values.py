@@ -7,6 +7,7 @@ and compared with the original. A value that passes comes back from every later 
 from __future__ import annotations
 
 import dataclasses
+import math
 import reprlib
 from collections.abc import Iterable
 from datetime import datetime
@@ -43,15 +44,20 @@ class Values(Generic[T]):
         try:
             encoded = msgspec.json.encode(value)
             difference = _difference(value, self._decoder.decode(encoded))
-        except (TypeError, msgspec.ValidationError) as error:
+        except TypeError as error:
             raise TypeError(self._refusal(key, error)) from None
+        except msgspec.ValidationError as error:
+            # msgspec complains of the `null` that it wrote for a `nan`. Only such a number differs from itself.
+            if (difference := _difference(value, value)) is None:
+                raise TypeError(self._refusal(key, error)) from None
         except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
             raise ValueError(self._refusal(key, error)) from None
         if difference is not None:
             path, given, read = difference
+            if _is_not_finite(given):
+                raise ValueError(self._refusal(key, f"`${path}` is {given}, and JSON has no such number"))
             reason = f"`${path}` is {reprlib.repr(given)}, and would be read back as {reprlib.repr(read)}"
-            is_of_type = type(given) is type(read) or isinstance(given, float)
-            raise (ValueError if is_of_type else TypeError)(self._refusal(key, reason))
+            raise (ValueError if type(given) is type(read) else TypeError)(self._refusal(key, reason))
         return encoded
 
     def decode(self, record: Record) -> T:
@@ -92,11 +98,15 @@ def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
     elif isinstance(given, datetime) and isinstance(read, datetime) and given.isoformat() == read.isoformat():
         return None  # in the hour that a time zone has twice, a time is never equal to one of another zone
     else:
-        return None if given == read else ("", given, read)
+        return None if given == read and not _is_not_finite(given) else ("", given, read)
     for name, given_part, read_part in parts:
         if (found := _difference(given_part, read_part)) is not None:
             return step.format(name) + found[0], found[1], found[2]
     return None
+
+
+def _is_not_finite(value: object) -> bool:
+    return isinstance(value, float) and not math.isfinite(value)
 
 
 def _field_names(value: object) -> Iterable[str] | None:

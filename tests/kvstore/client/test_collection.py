@@ -59,7 +59,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
     ("kind", "value"),
     [
         (Order, ADA),
-        (Parcel, Parcel((Line(Decimal("1.10"), 2),))),
+        (Parcel, Parcel((Line(Decimal("1.10"), 2.5),))),
         (Any, {"a": [1, 2.5, None, True, "é", 10**30]}),
         (dict[int, bytes], {1: b"\xff"}),
         (datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
@@ -82,6 +82,7 @@ def test_a_value_of_the_type_is_read_back(kind: object, value: object) -> None:
         (str, b"ada", TypeError, "YWRh"),
         (float, math.nan, ValueError, "nan"),
         (Parcel, Parcel([Line(Decimal(1), math.inf)]), ValueError, "$.lines[0].weight"),
+        (list[float], [1, -math.inf], ValueError, "`$[1]` is -inf"),
         (Parcel, Parcel(note=math.nan), ValueError, "$.note"),
         (Any, {1: "a"}, ValueError, "{'1': 'a'}"),
         (Any, {"at": {1, 2}}, TypeError, "$['at']"),
