@@ -2,29 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+import re
+import signal
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from io import BufferedReader
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, ClassVar
 
 import click
+from click.core import ParameterSource
 from msgspec.structs import asdict
 
+from kvstore.cli.logs import server_log
 from kvstore.cli.nodes import parse_peers, token_option
-from kvstore.cli.options import AbsolutePath, Connection, connection_options, output_option
+from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
 from kvstore.cli.text import as_json, binary_output, print_json, print_result, print_table, progress, say
 from kvstore.client.backup import back_up_into, back_up_to
+from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter, KeyNeeded, check_file, clear_text
+from kvstore.client.backup_follower import Follower
 from kvstore.client.client import Client
 from kvstore.client.verify import ReplicaDigest
 from kvstore.client.verify import verify as compare
+from kvstore.protocol.backup_changes import Replay, show_time
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import BackupResult, Member
-from kvstore.system.encryption import decrypting, is_encrypted
+from kvstore.system.encryption import Identity
 from kvstore.system.private import check_private
 
 DIFFERS, NOT_COMPARED = 1, 3
@@ -34,8 +43,52 @@ _CLOCKS_DIFFER_S = 60
 _STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
 
 
+class Duration(click.ParamType[float]):
+    """A time with a unit, such as 90s, 30m, 24h or 7d. The command gets seconds."""
+
+    name = "duration"
+    _UNITS_S: ClassVar = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        matched = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", value)
+        if matched is None:
+            self.fail(f"{value!r} is not a duration; write a number above 0 with s, m, h or d, such as 7d", param, ctx)
+        return int(matched[1]) * self._UNITS_S[matched[2]]
+
+
+class Moment(click.ParamType[int]):
+    """A time of ISO 8601 with its zone. The command gets milliseconds since 1970."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        try:
+            moment = datetime.fromisoformat(value)
+            if moment.tzinfo is None:
+                self.fail(f"{value!r} has no time zone; add Z for UTC, or an offset such as +01:00", param, ctx)
+            return (moment.astimezone(UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
+        except (ValueError, OverflowError):
+            self.fail(f"{value!r} is not a time; write it like 2030-01-31T13:00:00Z", param, ctx)
+
+
+identity_option = click.option(
+    "--identity",
+    type=AbsolutePath(exists=True, dir_okay=False),
+    help="The file with the private key of age, if the backup is encrypted.",
+)
+
+
 @click.command()
-@click.argument("file", type=AbsolutePath(dir_okay=False, allow_dash=True))
+@click.argument("file", type=AbsolutePath(allow_dash=True))
+@click.option("--follow", is_flag=True, help="FILE is a directory: keep bases and all changes in it, until stopped.")
+@click.option(
+    "--keep", type=Duration(), default="7d", show_default=True, help="With --follow: how far back a restore can go."
+)
+@click.option(
+    "--base-every", type=Duration(), default="24h", show_default=True, help="With --follow: how often a base is made."
+)
+@click.option("--check", is_flag=True, help="Write nothing, but prove that FILE can be restored. Needs no cluster.")
+@identity_option
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @click.option(
     "--recipient",
@@ -46,13 +99,26 @@ _STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
 )
 @output_option
 @connection_options
-def backup(file: str, force: bool, recipients: tuple[str, ...], output: str, connection: Connection) -> None:
-    """Write all data of a running cluster to a file.
+def backup(
+    file: str,
+    follow: bool,
+    keep: float,
+    base_every: float,
+    check: bool,
+    identity: str | None,
+    force: bool,
+    recipients: tuple[str, ...],
+    output: str,
+    connection: Connection,
+) -> None:
+    """Write the data of a running cluster to a file, once or all the time.
 
     \b
       kvstore backup shop.backup
       kvstore restore shop.backup --data-dir shop.data
       kvstore backup - | ssh vault 'cat > shop.backup'
+      kvstore backup --follow backups
+      kvstore backup --check backups
 
     The file holds all records and leases, as they are at one revision. It does not hold older revisions, sessions and
     members. Only you can read it: keep it so, because it holds everything, or encrypt it with --recipient. The cluster
@@ -64,14 +130,84 @@ def backup(file: str, force: bool, recipients: tuple[str, ...], output: str, con
     If FILE is -, the backup goes to standard output, and the summary to standard error. After an error that output is
     incomplete, and `kvstore restore` refuses it. A shell only tells you of the error with `set -o pipefail`.
 
+    With --follow, the command saves each change within a second, so that `kvstore restore --at` can go back to any
+    moment. It waits for a cluster that is away, and after a restart it goes on where it was. SIGTERM or Ctrl-C ends it.
+
     \b
     Exit code 0: done.
-    Exit code 1: the file cannot be written.
+    Exit code 1: the file cannot be written. With --check: it is damaged, or has a gap.
     Exit code 2: FILE exists already.
     Exit code 3: no node could be read to the end.
+    Exit code 5: the directory is in use, or belongs to another cluster.
 
     After an error, FILE is as it was, unless the message says otherwise.
     """
+    mode, allowed = "a single backup", {"force", "recipients"}
+    if follow or check:
+        mode, allowed = (
+            ("--check", {"check", "identity"})
+            if check
+            else ("--follow", {"follow", "keep", "base_every", "recipients"})
+        )
+    context = click.get_current_context()
+    for option in context.command.params:
+        if option.name in {"follow", "keep", "base_every", "identity", "force", "recipients"} - allowed and (
+            context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT
+        ):
+            raise click.UsageError(f"{option.opts[0]} cannot be used for {mode}")
+    if check:
+        _check(file, None if identity is None else Identity(identity), output)
+    elif follow:
+        _follow(file, recipients, keep, base_every, connection)
+    else:
+        _write_file(file, force, recipients, output, connection)
+
+
+def _follow(path: str, recipients: tuple[str, ...], keep_s: float, base_every_s: float, connection: Connection) -> None:
+    if path in _STANDARD_OUTPUT or (os.path.exists(path) and not os.path.isdir(path)):
+        raise click.UsageError("--follow needs a directory; it makes one that is missing")
+    log = server_log("backup", "auto", "info")
+
+    async def run(client: Client) -> None:
+        following = asyncio.create_task(Follower(client, writer, log, keep_s=keep_s, base_every_s=base_every_s).run())
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, following.cancel)
+        log.info("following", directory=path, encrypted=bool(recipients))
+        with suppress(asyncio.CancelledError):
+            await following
+
+    advice = "If the disk is full, free some space or lower --keep. Then start again: the follower goes on where it was"
+    with _disk_may_fail(f"write {path}", advice), closing(DirectoryWriter(path, recipients)) as writer:
+        connection.call(run)
+
+
+def _check(file: str, identity: Identity | None, output: str) -> None:
+    with _disk_may_fail(f"read {file}"), _key_may_lack(), progress("MiB") as report:
+        if file == "-" or not os.path.isdir(file):
+            with _open(file) as opened:
+                made = check_file(opened, identity)
+            digest = made.digest.hex()
+            document = {"revision": made.revision, "records": made.records, "leases": made.leases, "digest": digest}
+            text = f"{made.records} records and {made.leases} leases at revision {made.revision}, digest {digest}"
+        else:
+            reader = DirectoryReader(file, identity)
+            while True:  # it repeats only if a follower has dropped an old base meanwhile
+                try:
+                    is_read = reader.check(lambda done_bytes: report(done_bytes >> 20, 0))
+                    break
+                except Refused:
+                    before, reader = reader, DirectoryReader(file, identity)
+                    if [span.first_ms for span in before.spans[:1]] == [span.first_ms for span in reader.spans[:1]]:
+                        raise
+            (span,) = reader.spans
+            document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": is_read}
+            text = (
+                str(span) if is_read else f"{span}. Only hashes were compared: --identity also proves the private key"
+            )
+    print_result(output, {"file": file, **document}, f"{file} is whole: {text}")
+
+
+def _write_file(file: str, force: bool, recipients: tuple[str, ...], output: str, connection: Connection) -> None:
     is_stream = file in _STANDARD_OUTPUT
     if is_stream:
         if sys.stdout.isatty():
@@ -105,7 +241,7 @@ def backup(file: str, force: bool, recipients: tuple[str, ...], output: str, con
 
 
 @contextmanager
-def _disk_may_fail(what: str) -> Iterator[None]:
+def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
     """Report an error of the disk as such, not as a bug. Print the notes of any error."""
     try:
         yield
@@ -113,12 +249,16 @@ def _disk_may_fail(what: str) -> Iterator[None]:
         for note in getattr(error, "__notes__", ()):
             say(note, err=True)
         if isinstance(error, OSError):
-            raise click.ClickException(f"cannot {what}: {error}") from error
+            raise click.ClickException(f"cannot {what}: {error}" + (advice and f". {advice}")) from error
         raise
 
 
 @click.command()
-@click.argument("file", type=AbsolutePath(exists=True, dir_okay=False, allow_dash=True))
+@click.argument("file", type=AbsolutePath(exists=True, allow_dash=True))
+@click.option(
+    "--at", "at_ms", type=Moment(), help="Of a directory: the state at this time, such as 2030-01-31T13:00:00Z."
+)
+@click.option("--revision", type=Integer(0), help="Of a directory: the state at this revision.")
 @click.option(
     "--name",
     help="The node that the directory is for. Without it, the directory is for `kvstore.open_embedded`.",
@@ -134,15 +274,13 @@ def _disk_may_fail(what: str) -> Iterator[None]:
     metavar="NAME=PEER[/CLIENT],…",
     help="All nodes of the new cluster, as for `kvstore serve`. Without it, this node is the only one.",
 )
-@click.option(
-    "--identity",
-    type=AbsolutePath(exists=True, dir_okay=False),
-    help="The file with the private key of age, if the backup is encrypted.",
-)
+@identity_option
 @token_option
 @output_option
 def restore(
     file: str,
+    at_ms: int | None,
+    revision: int | None,
     name: str | None,
     data_dir: str,
     peers: str | None,
@@ -158,6 +296,11 @@ def restore(
       kvstore restore shop.backup --data-dir shop.data
       ssh vault cat shop.backup | kvstore restore - --data-dir shop.data
 
+    FILE may be the directory of `kvstore backup --follow`. Without --at and --revision, you get its newest state:
+
+    \b
+      kvstore restore backups --at 2030-01-31T13:00:00Z --data-dir shop.data
+
     For a cluster of one node:
 
     \b
@@ -170,7 +313,7 @@ def restore(
 
     \b
     Exit code 0: done.
-    Exit code 1: FILE is damaged, or a disk failed.
+    Exit code 1: FILE is damaged or does not have that state, or a disk failed.
     Exit code 2: wrong usage.
     Exit code 5: the directory is not empty or is in use, or the name is not valid.
 
@@ -187,6 +330,11 @@ def restore(
             )
         name = EMBEDDED_NODE
     members = parse_peers(peers) if peers is not None else (Member(name, "", "", "", True),)
+    is_directory = file != "-" and os.path.isdir(file)
+    if at_ms is not None and revision is not None:
+        raise click.UsageError("give --at or --revision, but not both")
+    if not is_directory and (at_ms is not None or revision is not None):
+        raise click.UsageError("a file has only one state; --at and --revision need a directory of `backup --follow`")
     try:
         if file != "-":
             check_private(file)
@@ -194,12 +342,18 @@ def restore(
         say(f"warning: {error.message}", err=True)
     with (
         _disk_may_fail(f"restore {file} to {data_dir}"),
-        open(sys.stdin.fileno() if file == "-" else file, "rb", closefd=file != "-") as opened,
-        _clear(opened, identity) as clear,
+        _key_may_lack(),
+        ExitStack() as stack,
         progress("records") as report,
     ):
+        keys = None if identity is None else Identity(identity)
+        source: BinaryIO | Replay
+        if is_directory:
+            source = DirectoryReader(file, keys).replay(revision=revision, at_ms=at_ms)
+        else:
+            source = stack.enter_context(clear_text(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
-            SystemFiles(), SystemChance(), RocksStorage, clear, data_dir, name, members, cluster_token or "",
+            SystemFiles(), SystemChance(), RocksStorage, source, data_dir, name, members, cluster_token or "",
             lambda records: report(records, 0),
         )  # fmt: skip
     ahead_s = restored.made_ms // 1000 - int(time.time())
@@ -228,21 +382,26 @@ def restore(
         f"{data_dir}: {restored.records} records and {restored.leases} leases at revision {restored.revision}, "
         f"digest {restored.digest.hex()}; from cluster {restored.ancestors[0]}"
     )
+    if isinstance(source, Replay):
+        document |= {"time": show_time(source.time_ms), "warnings": source.warnings}
+        text += f" at {show_time(source.time_ms)}"
+        for warning in source.warnings:
+            say(f"warning: {warning}", err=True)
     if len(members) > 1:
-        text += ". Next, restore the same file on the other nodes, and then start all of them with `kvstore serve`"
+        text += ". Next, restore the same state on the other nodes, and then start all of them with `kvstore serve`"
     print_result(output, document, text)
 
 
+def _open(file: str) -> BufferedReader:
+    return open(sys.stdin.fileno() if file == "-" else file, "rb", closefd=file != "-")
+
+
 @contextmanager
-def _clear(opened: BufferedReader, identity: str | None) -> Iterator[BinaryIO]:
-    """Open the clear text of a backup for a block."""
-    if not is_encrypted(opened):
-        yield opened
-    elif identity is None:
-        raise click.UsageError("the backup is encrypted: say with --identity which file has the private key")
-    else:
-        with decrypting(opened, identity) as clear:
-            yield clear
+def _key_may_lack() -> Iterator[None]:
+    try:
+        yield
+    except KeyNeeded:
+        raise click.UsageError("the backup is encrypted: say with --identity which file has the private key") from None
 
 
 @click.command()

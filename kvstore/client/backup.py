@@ -48,7 +48,7 @@ Progress = Callable[[int, int], object]
 
 
 @contextmanager
-def _new_file(path: str) -> Iterator[BinaryIO]:
+def new_file(path: str) -> Iterator[BinaryIO]:
     """Open a new file for a block, which writes and syncs it. It appears at `path` after the block has ended without an
     error. Otherwise `path` stays as it was. Only the owner can use the file, even if the one that it replaces was open
     to others.
@@ -72,7 +72,7 @@ def _new_file(path: str) -> Iterator[BinaryIO]:
         raise
 
 
-def _sync_directory_of(path: str) -> None:
+def sync_directory_of(path: str) -> None:
     """Sync the directory of the file at `path`, so that a power loss cannot undo its name. Raises `OSError`."""
     try:
         SystemFiles().sync_dir(os.path.dirname(path))
@@ -109,12 +109,12 @@ async def back_up_to(
     """Write a backup to a new file at `path`. See `Client.backup`. With `recipients`, it is encrypted for these public
     keys. Such a backup cannot start again with another node."""
     place = _free_place(path, overwrite)
-    with _new_file(place) as opened:
+    with new_file(place) as opened:
         with encrypting(opened, recipients) if recipients else nullcontext(opened) as stream:
             made = await back_up(client, stream, version(), progress, in_thread=_syncing(opened))
         opened.flush()
         await asyncio.to_thread(disk.sync, opened.fileno())  # for a large file, the disk may take seconds
-    _sync_directory_of(place)
+    sync_directory_of(place)
     return made
 
 

@@ -803,6 +803,12 @@ class Client:
         result = await self._read(model.Export(export, page, limit), level, 0, None, Route.ANY, address)
         return expect(result, ExportPage)
 
+    async def changes(self, request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
+        """Return the id of the cluster, and one page of its changes. `kvstore backup --follow` uses this. Programs use
+        `watch`."""
+        result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.ANY)
+        return self._cluster_met, expect(result, model.ChangesPage)
+
     # --- watches ------------------------------------------------------------------------------------------------------
 
     def watch(

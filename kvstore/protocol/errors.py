@@ -224,6 +224,8 @@ REFUSED_CODES = frozenset(
         "backup_damaged",  # cut, changed, or not a backup
         "backup_format_newer",
         "backup_format_older",
+        "backup_incomplete",  # the directory of backups does not have the state that was asked for
+        "backup_time_unclear",  # a commit may have been before the time that was asked for, or after it
     }
 )
 UNAVAILABLE_CODES = frozenset(

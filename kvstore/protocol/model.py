@@ -584,6 +584,20 @@ class Export(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     limit: int = 0
 
 
+class ReadChanges(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=60):
+    """Read a page of all changes, with the times of their commits. `kvstore backup --follow` is made of this.
+
+    - The page begins in `revision`, after `skip` of its changes. With `revision` 0, it has no changes.
+    - It also has the leases that were granted or renewed at the log time `renewed_ms` or later. Of those at exactly
+      that time, it has only the ids above `after_lease`.
+    """
+
+    revision: int = 0
+    skip: int = 0
+    renewed_ms: int = 0
+    after_lease: int = 0
+
+
 class Report(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=61):
     """Read the `NodeReport` of the node that is asked."""
 
@@ -649,7 +663,18 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 Read = Union[
-    Range, Txn, DescribeLease, ListLeases, Digest, Export, ListAccess, ListRevoked, Report, CountSizes, RunCommands
+    Range,
+    Txn,
+    DescribeLease,
+    ListLeases,
+    Digest,
+    Export,
+    ReadChanges,
+    ListAccess,
+    ListRevoked,
+    Report,
+    CountSizes,
+    RunCommands,
 ]
 """A request that changes nothing. A `Txn` is one only if all its operations are ranges, and `RunCommands` only if none
 of the commands writes."""
@@ -829,6 +854,45 @@ class ExportPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     more: bool
 
 
+class Commit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The changes of one revision, or a part of them: the new `records`, and the `deleted` keys. No key comes twice."""
+
+    revision: int
+    log_time_ms: int
+    records: tuple[Record, ...]
+    deleted: tuple[bytes, ...]
+
+
+class Renewal(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, order=True):
+    """The grant of a lease, or its last keep-alive."""
+
+    log_time_ms: int
+    lease: int
+    ttl_ms: int
+
+
+class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=60):
+    """The answer to ReadChanges.
+
+    - `revision`, `log_time_ms`: those of the store's last entry.
+    - `clock_ms`: the time by the node's clock. `lag_ms`: how far log time is behind it, as after an outage.
+    - `access_digest`: changes whenever an access key or a revoked certificate does.
+    - `more_renewals`: further leases follow. The page has no `commits` then.
+    - `next_revision`, `next_skip`: where the next page begins. If that is above `revision`, nothing else has changed.
+    """
+
+    revision: int
+    log_time_ms: int
+    clock_ms: int
+    lag_ms: int
+    access_digest: bytes
+    renewals: tuple[Renewal, ...]
+    more_renewals: bool
+    commits: tuple[Commit, ...]
+    next_revision: int
+    next_skip: int
+
+
 class AccessList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=27):
     """The answer to ListAccess. `more` is true if there are further keys after the last one."""
 
@@ -940,6 +1004,7 @@ Result = Union[
     LeaseList,
     DigestResult,
     ExportPage,
+    ChangesPage,
     AccessList,
     RevokedList,
     NodeReport,

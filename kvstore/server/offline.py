@@ -5,13 +5,15 @@ Each of these locks the directory, so it cannot meet a running node.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, BinaryIO
 
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, msgpack
 
 from kvstore.protocol import backup, codec, versions
+from kvstore.protocol.backup_changes import Replay
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import AccessKey, Member, RaiseVersion, SkipRevisions
 from kvstore.raft.birth import born_id, founding_id, from_backup
@@ -47,7 +49,7 @@ def restore(
     files: Files,
     chance: Chance,
     open_storage: OpenStorage,
-    file: BinaryIO,
+    file: BinaryIO | Replay,
     data_dir: str,
     name: str,
     members: tuple[Member, ...],
@@ -55,6 +57,7 @@ def restore(
     progress: Callable[[int], object] = lambda records: None,
 ) -> Restored:
     """Restore a backup into `data_dir`, which must be empty or missing. It becomes that of the node `name`.
+    `file` is one backup, or a base with the changes after it.
 
     The node belongs to a new cluster of `members`. Do the same for each member, with the same file, names and token:
     then they give birth to one cluster at their first start. Its id is new, so no other cluster can mix with it.
@@ -75,7 +78,14 @@ def restore(
         _check_empty(files, data_dir)
         try:
             directory.claim(Meta.of(name, UNFINISHED))
-            restored = _fill(files, open_storage, file, data_dir, members, progress)
+            with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
+                # RocksDB syncs the files in the directory that it makes, but not the entry of the directory itself.
+                files.sync_dir(f"{data_dir}/state")
+                filling, configuration = Restoring(storage), Configuration.of(members).encode()
+                if isinstance(file, Replay):
+                    restored = _fill_by_replay(filling, file, configuration, progress)
+                else:
+                    restored = _fill(filling, file, configuration, progress)
             founding = from_backup(founding_id([member.name for member in members], token), restored.backup_sha256)
             directory.claim(Meta.of(name, UNBORN + founding, restored.ancestors, first_members=members))
             _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
@@ -132,50 +142,69 @@ def _empty(files: Files, data_dir: str, why: BaseException) -> None:
         ) from why
 
 
-def _fill(
-    files: Files,
-    open_storage: OpenStorage,
-    file: BinaryIO,
-    data_dir: str,
-    members: tuple[Member, ...],
-    progress: Callable[[int], object],
-) -> Restored:
-    with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
-        # RocksDB syncs the files in the directory that it makes, but not the entry of the directory itself.
-        files.sync_dir(f"{data_dir}/state")
-        filling = Restoring(storage)
-        header: backup.Header | None = None
-        access_keys: tuple[AccessKey, ...] = ()
-        records = 0
-        for chunk in backup.read_backup(file):
-            if isinstance(chunk, backup.Header):
-                header = chunk
+def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
+    done = 0
+    with closing(replay.read()) as parts:
+        for part in parts:
+            if isinstance(part, tuple):
+                filling.renew(part)
                 continue
-            assert header is not None, "a backup begins with its header"
-            if isinstance(chunk, backup.Access):
-                access_keys += chunk.keys
-            elif isinstance(chunk, backup.Revoked):
-                filling.revoked(chunk.before_s)
-            elif isinstance(chunk, backup.Records):
-                filling.records(chunk.records)
-                records += len(chunk.records)
-                progress(records)
-            elif isinstance(chunk, backup.Leases):
-                filling.leases(chunk.leases, header.made_ms)
-            else:
-                if access_keys:
-                    filling.access(access_keys)
-                filling.end(header.revision, header.made_ms, Configuration.of(members).encode())
-                return Restored(
-                    (header.cluster_id, *header.ancestors),
-                    chunk.sha256,
-                    header.revision,
-                    chunk.records,
-                    chunk.leases,
-                    chunk.digest,
-                    header.made_ms,
-                    tuple(key.name for key in access_keys),
-                )
+            filling.change(part.records, part.deleted)
+            done += len(part.records) + len(part.deleted)
+            if done % 1000 < len(part.records) + len(part.deleted):
+                progress(done)
+    hashed, renewals = filling.attach()
+    leases, access = tuple(backup.SavedLease(*lease) for lease in replay.leases(renewals)), replay.access
+    filling.leases(leases, replay.log_time_ms)
+    if access.keys:
+        filling.access(access.keys)
+    if access.revoked:
+        filling.revoked(access.revoked)
+    filling.end(replay.revision, replay.log_time_ms, members)
+    # Members may only meet if they have the same state.
+    digest = hashed.digest()
+    state = hashlib.sha256(
+        msgpack.encode((replay.ancestors, replay.revision, replay.log_time_ms, digest, leases, access))
+    )
+    names = tuple(key.name for key in access.keys)
+    return Restored(
+        replay.ancestors, state.digest(), replay.revision, hashed.count, len(leases), digest, replay.log_time_ms, names
+    )
+
+
+def _fill(filling: Restoring, file: BinaryIO, members: bytes, progress: Callable[[int], object]) -> Restored:
+    header: backup.Header | None = None
+    access_keys: tuple[AccessKey, ...] = ()
+    records = 0
+    for chunk in backup.read_backup(file):
+        if isinstance(chunk, backup.Header):
+            header = chunk
+            continue
+        assert header is not None, "a backup begins with its header"
+        if isinstance(chunk, backup.Access):
+            access_keys += chunk.keys
+        elif isinstance(chunk, backup.Revoked):
+            filling.revoked(chunk.before_s)
+        elif isinstance(chunk, backup.Records):
+            filling.records(chunk.records)
+            records += len(chunk.records)
+            progress(records)
+        elif isinstance(chunk, backup.Leases):
+            filling.leases(chunk.leases, header.made_ms)
+        else:
+            if access_keys:
+                filling.access(access_keys)
+            filling.end(header.revision, header.made_ms, members)
+            return Restored(
+                (header.cluster_id, *header.ancestors),
+                chunk.sha256,
+                header.revision,
+                chunk.records,
+                chunk.leases,
+                chunk.digest,
+                header.made_ms,
+                tuple(key.name for key in access_keys),
+            )
     raise AssertionError("a backup ends with its end")
 
 

@@ -285,6 +285,8 @@ class Reads:
                 result = codec.encode_result(self._report(actor))
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.caller)
+            elif type(request) is model.ReadChanges:
+                result = self._machine().changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
             else:
                 result = self._machine().read(request)
         except Unavailable as error:

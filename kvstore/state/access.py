@@ -28,6 +28,7 @@ from typing import cast
 from msgspec.structs import astuple, replace
 
 from kvstore.protocol import model
+from kvstore.protocol.backup_changes import access_digest
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     ANYBODY,
@@ -56,12 +57,13 @@ class Access:
     """All access keys after some request. `last_number` is the highest number that was ever given. `revoked` has
     for some names the time before which their certificates are revoked, in seconds since 1970."""
 
-    __slots__ = ("_hashes", "_rights", "_without", "by_name", "last_number", "revoked")
+    __slots__ = ("_digest", "_hashes", "_rights", "_without", "by_name", "last_number", "revoked")
 
     def __init__(self, by_name: dict[str, AccessKey], last_number: int, revoked: dict[str, int] | None = None) -> None:
         self.by_name = by_name
         self.last_number = last_number
         self.revoked = revoked or {}
+        self._digest = b""
         self._without = None if by_name else EVERYTHING
         self._rights: dict[int, Rights] = {}
         if by_name:
@@ -130,6 +132,11 @@ class Access:
             keys.append(_shortest(key))
         return AccessList(tuple(keys))
 
+    def digest(self) -> bytes:
+        """Return a hash of all keys and revoked certificates. It is computed once."""
+        self._digest = self._digest or access_digest(self.by_name.values(), self.revoked)
+        return self._digest
+
     def due_secret(self, log_time_ms: int) -> EndSecret | None:
         """Return the request that ends a secret whose time has passed, or None if there is none."""
         for key in self.by_name.values():
@@ -191,6 +198,7 @@ class Access:
 
     def _after_revoking(self, request: model.RevokeCertificates) -> Access:
         after = copy(self)
+        after._digest = b""
         revoked = after.revoked = dict(self.revoked)
         before_s = revoked.pop(request.name, 0)
         if request.before_s:

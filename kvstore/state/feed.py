@@ -13,16 +13,20 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence, Set
+from contextlib import closing
+from itertools import islice
 
 from cachetools import FIFOCache
 from msgspec import Struct
 
 from kvstore.protocol import codec, model
 from kvstore.state import layout
+from kvstore.state.budget import BYTES_PER_US
+from kvstore.state.export import is_oversized
 from kvstore.state.layout import HISTORY, check_format, family_end, pack_u64, record_of
 from kvstore.state.mvcc import Change, Overlay, Records
 from kvstore.state.storage import Storage
-from kvstore.work import paced
+from kvstore.work import pace, paced
 
 # How many of the last entries keep their changes in memory. A node applies a few entries before the watches get their
 # turn. An entry also keeps the records that it replaced. Most of them are in the cache of hot records anyway, but the
@@ -34,6 +38,11 @@ _FRESH_BYTES = 48 * 1024 * 1024
 # short keys, a decoded batch takes four times its stored size.
 _LARGE_BATCH_CHANGES = 256
 _HALF_READ_BYTES = 16 * 1024 * 1024
+
+# The largest size of a change in a page of commits, without its key and its packed record.
+_CHANGE_OVERHEAD_BYTES = 48
+# The work to find the record of a change.
+_LOOK_UP_US = 10
 
 _AT_BITS = 32
 Place = int
@@ -179,6 +188,45 @@ class Feed:
                 yield from self._read_large(_LargeBatch(events, len(encoded)), place)
             else:
                 yield from _stored_changes(events, events[1::3], _NO_EARLIER, place)  # type: ignore[arg-type]
+
+    def commits(self, place: Place, last: int) -> tuple[list[model.Commit], Place]:
+        """Return a page of the changes from `place` up to the revision `last`, and the place after it.
+
+        The revision of `place` must not be compacted. May pause. Raises `StorageFailed`.
+        """
+        found: dict[tuple[int, int], tuple[list[model.Record], list[bytes]]] = {}
+        size_bytes = 0
+        with closing(self._stamped(place, last)) as changes:
+            for changed, log_time_ms in islice(changes, model.EXPORT_RECORDS_MAX):
+                key, revision, content = changed.key, changed.revision, changed.content
+                packed = self._records.get_at(key, revision) if content is None else content
+                assert packed is not None, f"history has no record of {key!r} at revision {revision}"
+                if not isinstance(packed, bytes) or is_oversized(key, packed):
+                    packed = b""
+                size_bytes += len(key) + len(packed) + _CHANGE_OVERHEAD_BYTES
+                if found and size_bytes > model.RESULT_BYTES_MAX:
+                    break
+                records, deleted = found.setdefault((revision, log_time_ms), ([], []))
+                if packed:
+                    records.append(record_of(key, packed))
+                else:
+                    deleted.append(key)
+                place = changed.after
+                pace(_LOOK_UP_US + len(packed) // BYTES_PER_US)
+        return [model.Commit(*at, tuple(records), tuple(deleted)) for at, (records, deleted) in found.items()], place
+
+    def _stamped(self, place: Place, last: int) -> Generator[tuple[Changed, int], None, None]:
+        """Yield each change from `place` on, with its log time. `last` is the last revision of an entry."""
+        first = revision_of(place)
+        if first > last:
+            return
+        start, _ = next(self._storage.scan(HISTORY, HISTORY + pack_u64(first + 1), reverse=True))
+        for _, encoded in self._storage.scan(start, HISTORY + pack_u64(last + 1)):
+            batch = layout.decode_batch_record(encoded)
+            check_format(batch.format)
+            pace(len(batch.events) // 8)
+            for changed in _stored_changes(batch.events, batch.events[1::3], _NO_EARLIER, place):  # type: ignore[arg-type]
+                yield changed, batch.log_time_ms
 
     def _read_large(self, batch: _LargeBatch, place: Place) -> Iterator[Changed]:
         """Yield the changes of a large batch from `place` on. It stays decoded until it is read to its end."""

@@ -34,6 +34,7 @@ removal of a key must not delete data.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from heapq import nsmallest
 
@@ -89,8 +90,12 @@ class Lease(Struct, gc=False):
     owner: int = 0  # the number of an access key
 
 
+def _renewed_ms(lease: Lease) -> int:
+    return lease.deadline_ms - lease.ttl_ms
+
+
 class Leases:
-    """All leases after the last applied entry."""
+    """All leases after the last applied entry. `by_id` is in the order of their last renewals."""
 
     __slots__ = ("_deadlines", "_empty", "by_id", "usage")
 
@@ -108,6 +113,7 @@ class Leases:
             check_format(record.format)
             lease_id = int.from_bytes(key[1:], "big")
             leases.by_id[lease_id] = Lease(lease_id, record.ttl_ms, record.deadline_ms, {}, owner=record.owner)
+        leases.by_id = {lease.id: lease for lease in sorted(leases.by_id.values(), key=_renewed_ms)}
         for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)):
             leases.by_id[int.from_bytes(key[1:9], "big")].keys[key[9:]] = None
         for lease in leases.by_id.values():
@@ -150,6 +156,24 @@ class Leases:
                 self._deadlines.add(lease.deadline_ms, lease.id)  # the same entry has renewed it
             elif lease is not None:
                 yield lease
+
+    def renewals(self, since_ms: int, after_id: int, limit: int) -> tuple[list[model.Renewal], bool]:
+        """Return the first `limit` renewals after (`since_ms`, `after_id`), and whether more follow. May pause."""
+        if not self.by_id or _renewed_ms(next(reversed(self.by_id.values()))) < since_ms:
+            return [], False
+        leases = list(self.by_id.values())
+        # Leases of the same millisecond are not in the order of their ids, so take all of them at both ends.
+        last = leases[min(bisect_right(leases, since_ms, key=_renewed_ms) + limit, len(leases) - 1)]
+        begin, end = (
+            bisect_left(leases, since_ms, key=_renewed_ms),
+            bisect_right(leases, _renewed_ms(last), key=_renewed_ms),
+        )
+        found = paced_sorted(
+            model.Renewal(_renewed_ms(lease), lease.id, lease.ttl_ms)
+            for lease in paced(leases[begin:end], 2)
+            if _renewed_ms(lease) > since_ms or lease.id > after_id
+        )
+        return found[:limit], len(found) > limit
 
     def observable(self) -> list[tuple[int, int, int, list[bytes]]]:
         """Return (id, ttl, deadline, keys) of each lease, in order."""
@@ -200,6 +224,8 @@ class Leases:
             else:
                 if lease_id in changes.granted:
                     self._deadlines.add(lease.deadline_ms, lease_id)
+                if lease_id in self.by_id and _renewed_ms(self.by_id[lease_id]) != _renewed_ms(lease):
+                    del self.by_id[lease_id]  # it moves to the end
                 self.by_id[lease_id] = lease
                 for key, is_attached in changes.attached.get(lease_id, {}).items():
                     if is_attached:

@@ -55,15 +55,14 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
-from kvstore.redis.database import MESSAGES
 from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
-from kvstore.state.export import Export
-from kvstore.state.feed import Changed, Feed, LargeRevision, Place
+from kvstore.state.export import Export, is_oversized
+from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.layout import FORMAT, M_EPOCHS, M_FORMAT, M_MEMBERS, M_POSITION, Epoch, Position, check_format
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
@@ -94,6 +93,9 @@ SILENCE_MS = 5_000
 # The answers to one entry are in memory together, and those in sessions are stored in one record. A full entry of usual
 # requests has about 100 KiB of answers. Only requests that ask for large records reach this limit.
 ANSWERS_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
+
+# The leases in a page of changes. With the largest record, they still fit into a frame.
+RENEWALS_PER_PAGE = 20_000
 
 # The work of a simple request, with its session and its answer.
 _REQUEST_US = 5
@@ -586,12 +588,32 @@ class Machine:
         Close the export after use. `restore` and `close` of the machine close it as well.
         """
         self._exports = [export for export in self._exports if export.is_open]
-        # Up to version 6, the messages of one Redis request were one record, of any size. It might not fit into a
-        # frame, and its subscribers have got it already.
-        pairs = (pair for pair in self._records.scan(b"", b"") if not _is_oversized(*pair))
+        pairs = (pair for pair in self._records.scan(b"", b"") if not is_oversized(*pair))
         export = Export(pairs, self.revision, self._records.records_bytes)
         self._exports.append(export)
         return export
+
+    def changes_page(self, request: model.ReadChanges, clock_ms: int, log_time_ms: int) -> bytes:
+        """Return the encoded result of a ReadChanges, which may be a refusal. `clock_ms` is the time now, and
+        `log_time_ms` is what log time would be now. May pause. Raises `StorageFailed`."""
+        position, access = self._position, self._access
+        first = request.revision or position.revision + 1
+        if first <= position.compacted_revision:
+            why = f"revision {first} is compacted; history begins after {position.compacted_revision}"
+            return txn.refused(Refused(why, code="revision_compacted"))
+        if first > position.revision + 1:
+            why = f"revision {first - 1} is in the future; the newest is {position.revision}"
+            return txn.refused(Refused(why, code="revision_in_future"))
+        renewals, more = self._leases.renewals(request.renewed_ms, request.after_lease, RENEWALS_PER_PAGE)
+        place = place_of(first, request.skip)
+        commits, place = ([], place) if more else self._feed.commits(place, position.revision)
+        lag_ms = clock_ms - (max(log_time_ms, position.log_time_ms) or clock_ms)
+        following = revision_of(place)
+        page = model.ChangesPage(
+            position.revision, position.log_time_ms, clock_ms, lag_ms, access.digest(), tuple(renewals), more,
+            tuple(commits), following, place - place_of(following),
+        )  # fmt: skip
+        return codec.encode_result(page)
 
     def fresh_changes(
         self, first: int, most: int, keys: Set[bytes] | None = None
@@ -748,10 +770,6 @@ class Machine:
                 step()
             except StorageFailed as error:
                 self._stopped += f"; and at the end {error}"
-
-
-def _is_oversized(key: bytes, packed: bytes) -> bool:
-    return len(packed) > layout.HEADER_BYTES + model.VALUE_BYTES_MAX and key.endswith(MESSAGES)
 
 
 def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:

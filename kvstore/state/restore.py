@@ -14,9 +14,11 @@ revoke a lease of another one.
 
 from __future__ import annotations
 
+from msgspec import msgpack
+
 from kvstore.protocol import versions
-from kvstore.protocol.backup import SavedLease
-from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record
+from kvstore.protocol.backup import PagedHash, SavedLease
+from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
 from kvstore.state import layout
 from kvstore.state.access import Access
@@ -38,6 +40,10 @@ from kvstore.state.storage import Storage
 FIRST_TERM = 1
 # Records in one write batch of the storage.
 _BATCH_RECORDS = 1000
+# A batch also ends at this size, so that large records need little memory.
+_BATCH_BYTES = 8 * 1024 * 1024
+# While changes are applied, the storage has the last renewal of each lease here. There may be many millions of them.
+_RENEWED = b"~"
 
 
 def first_index(revision: int) -> int:
@@ -50,24 +56,50 @@ def first_index(revision: int) -> int:
 
 
 class Restoring:
-    """Fills an empty storage. Call `records` and `leases` as often as needed, then `end`."""
+    """Fills an empty storage. Call `records` and `leases` as often as needed, then `end`.
+
+    If changes follow the backup, call `change` for its records as well, and `renew`. Call `attach` after the last.
+    """
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._batch = storage.batch()
-        self._in_batch = 0
+        self._in_batch = self._batch_bytes = 0
         self._version = versions.OLDEST
 
     def records(self, records: tuple[Record, ...]) -> None:
-        put = self._batch.put
         for record in records:
-            put(CURRENT + record.key, pack(record))
             if record.lease:
-                put(ATTACHED + pack_u64(record.lease) + record.key, b"")
-            self._in_batch += 1
-            if self._in_batch >= _BATCH_RECORDS:
-                self._write()
-                put = self._batch.put
+                self._batch.put(ATTACHED + pack_u64(record.lease) + record.key, b"")
+            self._put(CURRENT + record.key, pack(record))
+
+    def change(self, records: tuple[Record, ...], deleted: tuple[bytes, ...] = ()) -> None:
+        """Write and delete records, without putting them under their leases."""
+        for record in records:
+            self._put(CURRENT + record.key, pack(record))
+        for key in deleted:
+            self._put(CURRENT + key, None)
+
+    def renew(self, renewals: tuple[Renewal, ...]) -> None:
+        for renewal in renewals:
+            self._put(_RENEWED + pack_u64(renewal.lease), layout.encode(renewal))
+
+    def attach(self) -> tuple[PagedHash, dict[int, Renewal | None]]:
+        """Put all records under their leases. Returns the hash of the records, and for each of these leases its last
+        renewal, if that is known."""
+        self._write()
+        hashed = PagedHash()
+        leases: dict[int, Renewal | None] = {}
+        for key, packed in self._storage.scan(CURRENT, layout.family_end(CURRENT)):
+            record = layout.record_of(key[1:], packed)
+            hashed.add(record)
+            if record.lease:
+                self._put(ATTACHED + pack_u64(record.lease) + record.key, b"")
+                if record.lease not in leases:
+                    found = self._storage.get(_RENEWED + pack_u64(record.lease))
+                    leases[record.lease] = None if found is None else msgpack.decode(found, type=Renewal)
+        self._batch.delete_range(_RENEWED, layout.family_end(_RENEWED))
+        return hashed, leases
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
         if any(key.append or key.retention_ms for key in keys):
@@ -101,6 +133,16 @@ class Restoring:
         self._write()
         self._storage.flush()
 
+    def _put(self, key: bytes, value: bytes | None) -> None:
+        if value is None:
+            self._batch.delete(key)
+        else:
+            self._batch.put(key, value)
+        self._in_batch += 1
+        self._batch_bytes += len(key) + len(value or b"")
+        if self._in_batch >= _BATCH_RECORDS or self._batch_bytes >= _BATCH_BYTES:
+            self._write()
+
     def _write(self) -> None:
         self._storage.write(self._batch)
-        self._batch, self._in_batch = self._storage.batch(), 0
+        self._batch, self._in_batch, self._batch_bytes = self._storage.batch(), 0, 0

@@ -54,6 +54,7 @@ from kvstore.protocol.model import (
     OpenSession,
     Put,
     Range,
+    ReadChanges,
     Report,
     RevokeLease,
     RunCommands,
@@ -68,7 +69,7 @@ from kvstore.work import pace
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
 # `commands.py` checks each block of commands by itself. A report has only what its client may see.
 _FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report})
-_READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export, NoteBackup})
+_READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED = "access_denied"
 # A longer key is cut in a refusal.
 _SHOWN_BYTES_MAX = 64

@@ -17,49 +17,77 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.system.installed import not_installed
 from kvstore.system.private import check_private
 
-_MAGIC = b"age-encryption.org/"
+MAGIC = b"age-encryption.org/"
 _PIECE_BYTES = 64 * 1024
+
+
+class Identity:
+    """The private keys in a file, as `age-keygen` writes it. The file is read once, so it may be a pipe."""
+
+    def __init__(self, path: str) -> None:
+        """Raises `StartupError` if the file has no key, and OSError."""
+        pyrage = _pyrage()
+        check_private(path)
+        with open(path, encoding="ascii", errors="replace") as opened:
+            lines = [line.strip() for line in opened if line.startswith("AGE-SECRET-KEY-")]
+        try:
+            keys = [pyrage.x25519.Identity.from_str(line) for line in lines]
+        except pyrage.IdentityError:
+            keys = []
+        if not keys:
+            raise _unusable(f"{path} has no private key of age, which begins with AGE-SECRET-KEY-")
+        self.path, self.keys = path, keys
+
+    def decrypt(self, message: bytes) -> bytes:
+        """Return the clear text of what `encrypter` has made. Raises `StartupError` if no key is the right one."""
+        pyrage = _pyrage()
+        try:
+            clear: bytes = pyrage.decrypt(message, self.keys)
+        except pyrage.DecryptError as error:
+            raise _unusable(f"the file cannot be decrypted with the key in {self.path}: {error}") from None
+        return clear
+
+
+def encrypter(recipients: Sequence[str]) -> Callable[[bytes], bytes]:
+    """Return a function that encrypts one message. `recipients` and the errors are those of `encrypting`."""
+    pyrage, keys = _pyrage(), _public_keys(recipients)
+    return lambda message: pyrage.encrypt(message, keys)
+
+
+def _public_keys(recipients: Sequence[str]) -> list[Any]:
+    pyrage = _pyrage()
+    try:
+        return [pyrage.x25519.Recipient.from_str(text) for text in recipients]
+    except pyrage.RecipientError:
+        raise _unusable("a recipient is not a public key of age, which begins with age1") from None
 
 
 def is_encrypted(file: BufferedReader) -> bool:
     """Return whether a file is encrypted. It must be at its beginning, and stays there."""
-    begun = file.peek(len(_MAGIC))[: len(_MAGIC)]  # a pipe may have fewer bytes so far
-    return bool(begun) and _MAGIC.startswith(begun)
+    begun = file.peek(len(MAGIC))[: len(MAGIC)]  # a pipe may have fewer bytes so far
+    return bool(begun) and MAGIC.startswith(begun)
 
 
 @contextmanager
 def encrypting(file: BinaryIO, recipients: Sequence[str]) -> Iterator[BinaryIO]:
     """Open a stream for a block. All that is written to it gets into `file`, encrypted. The owner of any of the public
     keys `recipients` can read it. Raises `StartupError` if one is not a public key of age."""
-    pyrage = _pyrage()
-    try:
-        keys = [pyrage.x25519.Recipient.from_str(text) for text in recipients]
-    except pyrage.RecipientError:
-        raise _unusable("a recipient is not a public key of age, which begins with age1") from None
+    pyrage, keys = _pyrage(), _public_keys(recipients)
     with _piped("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
         yield stream
 
 
 @contextmanager
-def decrypting(file: BinaryIO, identity: str) -> Iterator[BinaryIO]:
-    """Open a stream for a block, with the clear text of `file`. `identity` is a file with a private key, as
-    `age-keygen` writes it. Raises `StartupError` if it has no key, or not the right one, and OSError."""
-    pyrage = _pyrage()
-    check_private(identity)
-    with open(identity, encoding="ascii", errors="replace") as opened:
-        lines = [line.strip() for line in opened if line.startswith("AGE-SECRET-KEY-")]
-    try:
-        keys = [pyrage.x25519.Identity.from_str(line) for line in lines]
-    except pyrage.IdentityError:
-        keys = []
-    if not keys:
-        raise _unusable(f"{identity} has no private key of age, which begins with AGE-SECRET-KEY-")
+def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
+    """Open a stream for a block, with the clear text of `file`. Raises `StartupError` if the key is not the right one,
+    and OSError."""
+    pyrage, keys = _pyrage(), identity.keys
 
     def decrypt(target: BinaryIO) -> None:
         try:
             pyrage.decrypt_io(file, target, keys)
         except pyrage.DecryptError as error:
-            raise _unusable(f"the file cannot be decrypted with the key in {identity}: {error}") from None
+            raise _unusable(f"the file cannot be decrypted with the key in {identity.path}: {error}") from None
         except OSError as error:
             if error.errno is not None:
                 raise

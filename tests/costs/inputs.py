@@ -257,6 +257,7 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
     "CountSizes": lambda choose: model.CountSizes(*_span(choose), 0),
     "NoteBackup": lambda choose: model.NoteBackup(0, 0, True, choose.of("", "x" * model.BACKUP_PROBLEM_LENGTH_MAX)),
     "Export": lambda choose: model.Export(limit=model.EXPORT_RECORDS_MAX),
+    "ReadChanges": lambda choose: model.ReadChanges(choose.of(1, 2, 3), choose.of(0, 10_000)),
     "Compact": lambda choose: model.Compact(choose.of(1, 100)),
     "GrantLease": lambda choose: model.GrantLease(1000),
     "KeepLease": lambda choose: model.KeepLease(LEASE),

@@ -134,6 +134,8 @@ def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:
     machine.prefetch([request] * 2)
     if isinstance(request, model.RunCommands):
         return [machine.run_commands(request, actor, _NOW_MS)]
+    if isinstance(request, model.ReadChanges):
+        return [machine.changes_page(request, _NOW_MS, _NOW_MS)]
     if isinstance(request, model.Export):
         return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.begin_export().page(request.limit)))]
     return [machine.refusal(request, actor) or machine.read(request)]

@@ -389,8 +389,8 @@ print("done")
     ("of", "sync", "left_out"),
     [
         # These have no blocking form. `with` and the first call start the client. In blocking code `run_transaction`
-        # does the backoff, and `backup` reads the exports. Only `kvstore redis` calls `run_commands`.
-        (Client, SyncClient, {"export", "run_commands", "start", "wait_for_others"}),
+        # does the backoff, and `backup` reads exports and changes. Only `kvstore redis` calls `run_commands`.
+        (Client, SyncClient, {"changes", "export", "run_commands", "start", "wait_for_others"}),
         (Election, SyncElection, set()),
         (Watch, SyncWatch, {"standing"}),  # `with` waits for it
         (Transaction, SyncTransaction, set()),

@@ -1,0 +1,441 @@
+"""The directory that `kvstore backup --follow` keeps, and how it is written, read and checked.
+
+    MANIFEST            says what the directory has: a SHA-256 of the rest, and one line of JSON
+    000000000007.base   a backup, as `kvstore backup FILE` writes it. It began together with segment 7
+    000000000007.log    a segment: frames, each with a length (4 bytes), a SHA-256, and one compressed `Step`
+    LOCK                held by the follower
+
+Rules:
+- Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most a rest
+  that the next start removes, and a file that is missing or cut is always noticed, also the last one.
+- The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
+- Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
+  hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
+- A **chain** is a row of segments without a gap, with its bases. After a gap, the follower begins a new chain.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import re
+import zlib
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from io import BufferedReader
+from itertools import pairwise
+from typing import BinaryIO
+
+import msgspec
+from isal import isal_zlib
+from msgspec import Struct
+
+from kvstore.client.backup import new_file, sync_directory_of
+from kvstore.protocol.backup import End, Header, Records, read_backup
+from kvstore.protocol.backup_changes import Replay, Step, show_time
+from kvstore.protocol.errors import Refused, StartupError
+from kvstore.protocol.model import BackupResult, Commit
+from kvstore.system import disk
+from kvstore.system.encryption import MAGIC, Identity, decrypting, encrypter, is_encrypted
+from kvstore.system.env import SystemFiles
+from kvstore.system.private import make_private_directories, private
+
+FORMAT = 1
+MANIFEST = "MANIFEST"
+# A segment is closed at this size. So a tool that copies the directory has little to copy again.
+SEGMENT_BYTES = 64 * 1024 * 1024
+# More than the largest step: all leases (14 MB), all access keys (30 MB), and a page of changes.
+_STEP_BYTES_MAX = 64 * 1024 * 1024
+_FRAME_BYTES = 4 + 32
+_OWN_FILE = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
+
+
+class Base(Struct):
+    """A base at `revision`. Restores from it may ask for `time_ms` or later. `link` is the hash before its segment."""
+
+    segment: int
+    link: bytes
+    revision: int
+    time_ms: int
+    sha256: bytes
+
+
+class Chain(Struct):
+    """Bases, oldest first, and the end of the changes after them.
+
+    - `segment`, `size_bytes`, `link`: the last segment, its size, and the hash of its last frame.
+    - `revision`, `skip`: all changes up to this revision are saved, and `skip` changes of the next.
+    - `time_ms`: all commits up to this time are saved. `lag_ms`: how far log time was behind when nothing was left.
+    - `renewed_ms`, `access_digest`: the log time since which leases are still to be saved, and the saved access keys.
+    """
+
+    bases: list[Base]
+    segment: int
+    revision: int
+    time_ms: int
+    lag_ms: int
+    size_bytes: int = 0
+    link: bytes = b""
+    skip: int = 0
+    renewed_ms: int = 0
+    access_digest: bytes = b""
+
+
+class Manifest(Struct):
+    """`ancestors` begin with the cluster itself. `recipients` are the public keys that the follower last had."""
+
+    format: int
+    ancestors: tuple[str, ...]
+    recipients: tuple[str, ...]
+    chains: list[Chain]
+
+
+class _AnyManifest(Struct):
+    format: int
+
+
+def _base_name(segment: int) -> str:
+    return f"{segment:012d}.base"
+
+
+def _segment_name(segment: int) -> str:
+    return f"{segment:012d}.log"
+
+
+def _names(chain: Chain) -> set[str]:
+    """Return the files that the bases of a chain need."""
+    segments = range(chain.bases[0].segment, chain.segment + 1) if chain.bases else ()
+    return {*map(_segment_name, segments), *(_base_name(base.segment) for base in chain.bases)}
+
+
+def file_sha256(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def read_manifest(path: str) -> Manifest:
+    """Return the manifest of a directory. Raises `Refused` (`backup_damaged`, `backup_format_newer`), and OSError."""
+    advice = "Each .base file is still a whole backup: `kvstore restore` takes it by its name"
+    try:
+        with open(os.path.join(path, MANIFEST), "rb") as file:
+            sha256, _, body = file.read(_STEP_BYTES_MAX).partition(b"\n")
+    except FileNotFoundError:
+        why = f"{path} has no {MANIFEST}: it is lost, or this is not a directory of `kvstore backup --follow`. {advice}"
+        raise Refused(why, code="backup_damaged") from None
+    try:
+        if hashlib.sha256(body).hexdigest().encode() != sha256:
+            raise msgspec.DecodeError("its checksum is wrong")
+        if msgspec.json.decode(body, type=_AnyManifest).format > FORMAT:
+            raise Refused(f"a newer program has written {path}: use such a one", code="backup_format_newer")
+        return msgspec.json.decode(body, type=Manifest)
+    except msgspec.DecodeError as error:
+        raise Refused(f"{path}/{MANIFEST} is damaged: {error}. {advice}", code="backup_damaged") from None
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+
+
+class DirectoryWriter:
+    """The follower's side of a directory. Use it from one thread at a time. Each method may raise OSError: close the
+    writer then, because its `manifest` may be ahead of the disk."""
+
+    def __init__(self, path: str, recipients: Sequence[str]) -> None:
+        """Make the directory if it is missing, and lock it. Raises `StartupError`, and what `read_manifest` raises."""
+        self.path = path
+        self._is_closed = False  # the last segment
+        self.recipients = tuple(sorted(set(recipients)))
+        self._encrypt = encrypter(recipients) if recipients else bytes
+        make_private_directories(path)
+        sync_directory_of(path)
+        found = [name for name in os.listdir(path) if name not in ("LOCK", "lost+found") and not name.endswith(".part")]
+        if found and MANIFEST not in found:
+            why = f"{path} has other files ({found[0]}) and no {MANIFEST}: use an empty directory"
+            raise StartupError(why, code="data_dir_not_empty")
+        release = SystemFiles().lock(os.path.join(path, "LOCK"))
+        if release is None:
+            why = f"another `kvstore backup --follow` uses {path}: stop it, or use another directory"
+            raise StartupError(why, code="data_dir_in_use")
+        self.close = release
+        try:
+            is_new = not os.path.exists(os.path.join(path, MANIFEST))
+            self.manifest = Manifest(FORMAT, (), self.recipients, []) if is_new else read_manifest(path)
+            if self.manifest.recipients and not recipients:
+                why = f"the backups in {path} are encrypted: give --recipient, or use another directory"
+                raise StartupError(why, code="key_unusable")
+            self.remove_unused()
+        except BaseException:
+            release()
+            raise
+
+    @property
+    def chain(self) -> Chain:
+        return self.manifest.chains[-1]
+
+    def begin_chain(self, revision: int, time_ms: int, lag_ms: int) -> None:
+        """Begin a chain with the changes after `revision`. Call `begin_base` next."""
+        chains = self.manifest.chains
+        segment = chains[-1].segment if chains else 0
+        self.manifest.chains = [
+            *(chain for chain in chains if chain.bases),
+            Chain([], segment, revision, time_ms, lag_ms),
+        ]
+
+    def begin_base(self) -> tuple[int, str]:
+        """Let the next step begin a segment. Returns its number, and the path for a base that begins with it."""
+        self._is_closed = True
+        return self.chain.segment + 1, os.path.join(self.path, _base_name(self.chain.segment + 1))
+
+    def append(self, step: Step) -> None:
+        """Write a step, and sync it. It counts after the next `commit`."""
+        chain = self.chain
+        if self._is_closed or chain.size_bytes >= SEGMENT_BYTES:
+            chain.segment, chain.size_bytes, self._is_closed = chain.segment + 1, 0, False
+        body = self._encrypt(isal_zlib.compress(msgspec.msgpack.encode(step), 1))
+        link = hashlib.sha256(chain.link + body).digest()
+        path = os.path.join(self.path, _segment_name(chain.segment))
+        with open(path, "r+b" if chain.size_bytes else "wb", opener=private) as file:
+            if file.seek(0, os.SEEK_END) != chain.size_bytes:
+                raise OSError(errno.EIO, "another program has changed the last segment", path)
+            file.write(len(body).to_bytes(4, "big") + link + body)
+            file.flush()
+            disk.sync_data(file.fileno())
+        if not chain.size_bytes:
+            sync_directory_of(path)
+        chain.size_bytes += _FRAME_BYTES + len(body)
+        chain.link = link
+
+    def commit(self) -> None:
+        """Replace the manifest on the disk."""
+        body = msgspec.json.encode(self.manifest) + b"\n"
+        path = os.path.join(self.path, MANIFEST)
+        with new_file(path) as file:
+            file.write(hashlib.sha256(body).hexdigest().encode() + b"\n" + body)
+            file.flush()
+            disk.sync(file.fileno())
+        sync_directory_of(path)
+
+    def drop_before(self, time_ms: int) -> bool:
+        """Forget the bases and changes that no restore to `time_ms` or later needs. The newest base always stays.
+
+        Returns whether there were any. Call `commit` and `remove_unused` then.
+        """
+        chains, is_dropped = self.manifest.chains, False
+        while chains and chains[0].bases:
+            bases = chains[0].bases
+            if len(bases) > 1 and bases[1].time_ms <= time_ms:
+                del bases[0]
+            elif chains[0].time_ms < time_ms and any(chain.bases for chain in chains[1:]):
+                del chains[0]
+            else:
+                break
+            is_dropped = True
+        return is_dropped
+
+    def remove_unused(self) -> None:
+        """Remove our files that no base needs, and the rest of a step after the end. No base may be under way."""
+        used = {MANIFEST}.union(*map(_names, self.manifest.chains))
+        for name in os.listdir(self.path):
+            if name not in used and _OWN_FILE.fullmatch(name):
+                os.remove(os.path.join(self.path, name))
+        for chain in self.manifest.chains:
+            if chain.bases and self._size_of_last(chain) > chain.size_bytes:
+                os.truncate(os.path.join(self.path, _segment_name(chain.segment)), chain.size_bytes)
+
+    def lost_file(self) -> str:
+        """Return a file that the newest state needs, and that is missing or cut. Empty if there is none."""
+        chain = self.chain
+        needed = _names(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
+        if needed and self._size_of_last(chain) < chain.size_bytes:
+            return _segment_name(chain.segment)
+        return min(needed - set(os.listdir(self.path)), default="")
+
+    def _size_of_last(self, chain: Chain) -> int:
+        try:
+            return os.path.getsize(os.path.join(self.path, _segment_name(chain.segment)))
+        except FileNotFoundError:
+            return 0
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+class KeyNeeded(Exception):
+    """A backup is encrypted, and no private key was given."""
+
+
+@contextmanager
+def clear_text(file: BufferedReader, identity: Identity | None) -> Iterator[BinaryIO]:
+    """Open the clear text of a backup for a block. Raises `KeyNeeded`, and what `decrypting` raises."""
+    if not is_encrypted(file):
+        yield file
+    elif identity is None:
+        raise KeyNeeded
+    else:
+        with decrypting(file, identity) as clear:
+            yield clear
+
+
+def check_file(file: BufferedReader, identity: Identity | None) -> BackupResult:
+    """Read a backup to its end, and return what it has. Its `size_bytes` is 0. Raises as a restore does."""
+    with clear_text(file, identity) as clear:
+        header, end = (chunk for chunk in read_backup(clear) if isinstance(chunk, (Header, End)))
+    assert isinstance(header, Header)
+    assert isinstance(end, End)
+    return BackupResult(header.revision, end.records, end.leases, 0, end.digest)
+
+
+class Span(Struct, frozen=True):
+    """All revisions and times that one chain can restore, with both ends."""
+
+    first_revision: int
+    last_revision: int
+    first_ms: int
+    last_ms: int
+    bases: int
+
+    def __str__(self) -> str:
+        times = f"{show_time(self.first_ms)} to {show_time(self.last_ms)}"
+        return f"revisions {self.first_revision} to {self.last_revision}, {times}"
+
+
+class DirectoryReader:
+    """A directory as it was when its manifest was read. A follower may go on meanwhile.
+
+    All methods raise `Refused`, `KeyNeeded`, `StartupError` (`key_unusable`), and OSError.
+    """
+
+    def __init__(self, path: str, identity: Identity | None) -> None:
+        self._path, self._identity = path, identity
+        self.manifest = read_manifest(path)
+        self.spans = [
+            Span(chain.bases[0].revision, chain.revision, chain.bases[0].time_ms, chain.time_ms, len(chain.bases))
+            for chain in self.manifest.chains
+            if chain.bases
+        ]
+
+    def replay(self, *, revision: int | None = None, at_ms: int | None = None) -> Replay:
+        """Return the state at a revision or at a time. Without both, return the newest."""
+        chains = self.manifest.chains
+        if revision is not None:
+            what = f"revision {revision}"
+            fit = [(c, base) for c in chains for base in c.bases if base.revision <= revision <= c.revision]
+        elif at_ms is not None:
+            what = f"the state at {show_time(at_ms)}"
+            fit = [(c, base) for c in chains for base in c.bases if base.time_ms <= at_ms <= c.time_ms]
+        else:
+            what = "a base for its newest changes"
+            fit = [(c, base) for c in chains[-1:] for base in c.bases]
+            if fit:
+                revision, at_ms = chains[-1].revision, chains[-1].time_ms
+        if not fit:
+            raise self._lacks(what)
+        chain, base = fit[-1]
+        records, steps = self._records(base), self._steps(chain, base)
+        return Replay(self.manifest.ancestors, base.revision, records, steps, revision=revision, at_ms=at_ms)
+
+    def check(self, progress: Callable[[int], object] = lambda size_bytes: None) -> bool:
+        """Read all files, and raise unless each moment from the first base to the end can be restored.
+
+        Returns whether the content was read. Without the private key, only hashes are compared.
+        """
+        is_read, done_bytes = True, 0
+        for chain in self.manifest.chains:
+            for base in chain.bases:
+                path = os.path.join(self._path, _base_name(base.segment))
+                with self._opened(_base_name(base.segment)) as file:
+                    self._check_hash(base, file)
+                    try:
+                        check_file(file, self._identity)
+                    except KeyNeeded:
+                        is_read = False
+                done_bytes += os.path.getsize(path)
+                progress(done_bytes)
+            revision = None
+            for name, body in self._frames(chain, chain.bases[0]) if chain.bases else ():
+                done_bytes += len(body)
+                progress(done_bytes)
+                if self._identity is None and body.startswith(MAGIC):
+                    is_read, revision = False, None
+                    continue
+                step = self._step(name, body)
+                revisions = sorted({timed.commit.revision for timed in step.commits})
+                if revision is not None and revisions != list(range(revision + 1, revision + 1 + len(revisions))):
+                    raise self._damaged(name, f"lacks changes after revision {revision}")
+                revision = step.revision
+            if revision not in (None, chain.revision):
+                raise self._damaged(_segment_name(chain.segment), f"lacks changes after revision {revision}")
+        if not self.spans or not self.manifest.chains[-1].bases:
+            raise self._lacks("a base for its newest changes")
+        for before, after in pairwise(self.spans):
+            raise self._lacks(f"the changes from {show_time(before.last_ms)} to {show_time(after.first_ms)}")
+        return is_read
+
+    def _lacks(self, what: str) -> Refused:
+        has = "; and ".join(map(str, self.spans)) or "nothing yet: wait until the follower has written a base"
+        return Refused(f"{self._path} does not have {what}. It can restore {has}", code="backup_incomplete")
+
+    def _damaged(self, name: str, why: str) -> Refused:
+        return Refused(
+            f"{os.path.join(self._path, name)} {why}. Get it from a copy, or restore a moment that does not need it",
+            code="backup_damaged",
+        )
+
+    def _opened(self, name: str) -> BufferedReader:
+        try:
+            return open(os.path.join(self._path, name), "rb")
+        except FileNotFoundError:
+            raise self._damaged(name, "is missing") from None
+
+    def _check_hash(self, base: Base, file: BufferedReader) -> None:
+        if hashlib.file_digest(file, "sha256").digest() != base.sha256:
+            raise self._damaged(_base_name(base.segment), "is damaged")
+        file.seek(0)
+
+    def _records(self, base: Base) -> Generator[Commit, None, None]:
+        with self._opened(_base_name(base.segment)) as file:
+            self._check_hash(base, file)
+            with clear_text(file, self._identity) as clear:
+                for chunk in read_backup(clear):
+                    if isinstance(chunk, Records):
+                        yield Commit(base.revision, 0, chunk.records, ())
+
+    def _steps(self, chain: Chain, base: Base) -> Generator[Step, None, None]:
+        step = None
+        try:
+            for name, body in self._frames(chain, base):
+                step = self._step(name, body)
+                yield step
+        except Refused as error:
+            if step is None or step.revision < base.revision:
+                raise
+            whole = f"{error.message}. The changes are whole up to --revision {step.revision}"
+            raise Refused(whole, code=error.code) from None
+
+    def _frames(self, chain: Chain, base: Base) -> Iterator[tuple[str, bytes]]:
+        """Yield the file and the body of each frame, from the beginning of a base to the end of its chain."""
+        link, name = base.link, ""
+        for segment in range(base.segment, chain.segment + 1):
+            before, name = name, _segment_name(segment)
+            with self._opened(name) as file:
+                end = chain.size_bytes if segment == chain.segment else os.fstat(file.fileno()).st_size
+                while (offset := file.tell()) < end or not offset:
+                    frame = file.read(_FRAME_BYTES)
+                    body = file.read(min(int.from_bytes(frame[:4], "big"), _STEP_BYTES_MAX))
+                    link = hashlib.sha256(link + body).digest()
+                    if link != frame[4:] or len(body) != int.from_bytes(frame[:4], "big"):
+                        other = f", or {before} is cut" if before and not offset else ""
+                        raise self._damaged(name, f"is cut or damaged at offset {offset}{other}")
+                    yield name, body
+        if link != chain.link:
+            raise self._damaged(name, f"does not end as {MANIFEST} says")
+
+    def _step(self, name: str, body: bytes) -> Step:
+        if body.startswith(MAGIC):
+            if self._identity is None:
+                raise KeyNeeded
+            body = self._identity.decrypt(body)
+        try:
+            return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=Step)
+        except (zlib.error, msgspec.DecodeError) as error:
+            raise self._damaged(name, f"cannot be read ({error})") from None

@@ -1,0 +1,179 @@
+"""What `kvstore backup --follow` saves between two bases, and how a restore finds one moment in it.
+
+The follower polls the cluster. If anything has changed, the poll becomes a `Step`: commits, the leases that were
+renewed, and the access keys if they differ. The first step after the beginning of a base has all leases and all access
+keys. So a restore takes only the records from the base.
+
+Records are exact, because the cluster keeps their history. Leases and access keys have no history. A restore takes them
+from the first poll at or after its moment. So no lease ends too early, and no key comes back that was removed before.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+from msgspec import Struct, msgpack
+
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import LEASE_TTL_MS_MIN, AccessKey, Commit, Renewal
+
+# The leader ends leases once a second. If records outlive their lease by much more, the lease was renewed.
+_EXPIRY_LATE_MS = 5_000
+
+
+class SavedAccess(Struct, array_like=True, frozen=True):
+    keys: tuple[AccessKey, ...]
+    revoked: dict[str, int]
+
+
+class TimedCommit(Struct, array_like=True, frozen=True, gc=False):
+    """A commit, and when it happened, in milliseconds since 1970. The two times differ if only so much is known."""
+
+    earliest_ms: int
+    latest_ms: int
+    commit: Commit
+
+
+class Step(Struct, array_like=True, frozen=True):
+    """One poll.
+
+    - `revision`: this step and those before it have all changes up to this revision. A part of the next may follow.
+    - `since_ms`, `until_ms`: earlier steps have all commits up to the first time. With this step, that holds up to the
+      second.
+    - `seen_ms`: when the cluster answered. `lag_ms`: how far its log time was behind then.
+    """
+
+    revision: int
+    since_ms: int
+    until_ms: int
+    seen_ms: int
+    lag_ms: int
+    commits: tuple[TimedCommit, ...]
+    renewals: tuple[Renewal, ...]
+    access: SavedAccess | None
+
+
+def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:
+    """Return a hash of access keys and revoked certificates. Their order does not matter."""
+    ordered = sorted(keys, key=lambda key: key.name), sorted(revoked.items())
+    return hashlib.sha256(msgpack.encode(ordered)).digest()
+
+
+def show_time(time_ms: int) -> str:
+    """Return a time in milliseconds since 1970 as `kvstore restore --at` takes it."""
+    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+class Replay:
+    """A base and the steps after it, up to one moment. The attributes describe that moment when `read` has ended."""
+
+    def __init__(
+        self,
+        ancestors: tuple[str, ...],
+        base_revision: int,
+        base: Generator[Commit, None, None],
+        steps: Generator[Step, None, None],
+        *,
+        revision: int | None,
+        at_ms: int | None,
+    ) -> None:
+        """With `revision` alone, the moment is its commit. With `at_ms` alone, it is that time. With both, it is the
+        end of the steps, which has this revision and time. The base and the steps must cover the moment."""
+        self.ancestors = ancestors
+        self._base, self._steps = base, steps
+        self._wanted, self._at_ms = revision, at_ms
+        self.revision = base_revision
+        self.time_ms = 0
+        self.log_time_ms = 0
+        self.access = SavedAccess((), {})
+        self.warnings: list[str] = []
+        """What may differ from the state at that moment."""
+        self._seen_ms = 0
+
+    def read(self) -> Generator[Commit | tuple[Renewal, ...], None, None]:
+        """Yield the records of the base, and then all changes and renewals, in order. Only whole transactions come.
+
+        Raises `Refused`: `backup_damaged`, `backup_time_unclear`.
+        """
+        wanted, at_ms, base_revision = self._wanted, self._at_ms, self.revision
+        yield from self._base
+        last: Step | None = None
+        with closing(self._steps):
+            for step in self._steps:
+                if last is not None and wanted is None and at_ms is not None and step.since_ms >= at_ms:
+                    break
+                for timed in step.commits:
+                    commit = timed.commit
+                    if commit.revision > self.revision and not self._takes(timed):
+                        break
+                    if commit.revision >= base_revision:
+                        self.revision = commit.revision
+                        self.time_ms, self.log_time_ms = timed.latest_ms, commit.log_time_ms
+                    if commit.revision > base_revision:
+                        yield commit
+                yield step.renewals
+                before = None if last is None else self.access
+                last, self.access, self._seen_ms = step, step.access or self.access, step.seen_ms
+                if step.revision >= wanted if at_ms is None and wanted is not None else self._ends(step):
+                    break
+            assert last is not None, "a base is only used with the step that began it"
+        if at_ms is not None or not self.time_ms:
+            self.time_ms = last.until_ms if at_ms is None else at_ms
+            self.log_time_ms = max(self.log_time_ms, self.time_ms - last.lag_ms)
+        if wanted is not None and self.revision != wanted:
+            raise _gap(self.revision)
+        if before is not None and before != self.access and last.seen_ms > self.time_ms:
+            self._warn_of_access(before, last)
+
+    def _ends(self, step: Step) -> bool:
+        return self._wanted is None and self._at_ms is not None and step.until_ms >= self._at_ms
+
+    def _takes(self, timed: TimedCommit) -> bool:
+        """Return whether the first part of a commit is not after the moment."""
+        if timed.commit.revision != self.revision + 1:
+            raise _gap(self.revision)
+        if self._wanted is not None:
+            return timed.commit.revision <= self._wanted
+        assert self._at_ms is not None
+        if timed.earliest_ms <= self._at_ms < timed.latest_ms:
+            raise Refused(
+                f"revision {timed.commit.revision} was committed between {show_time(timed.earliest_ms)} and "
+                f"{show_time(timed.latest_ms)}. More is not known, because an outage or a change of a clock was near. "
+                f"Use --revision {self.revision} for the state before it, or name another time",
+                code="backup_time_unclear",
+            )
+        return timed.latest_ms <= self._at_ms
+
+    def _warn_of_access(self, before: SavedAccess, step: Step) -> None:
+        names = {key.name for key in set(before.keys) ^ set(self.access.keys)}
+        names |= {name for name, _ in before.revoked.items() ^ self.access.revoked.items()}
+        self.warnings.append(
+            f"the access keys or certificates of {', '.join(sorted(names))} changed between {show_time(step.since_ms)} "
+            f"and {show_time(step.seen_ms)}. They are restored as they were after that: check them"
+        )
+
+    def leases(self, renewals: Mapping[int, Renewal | None]) -> list[tuple[int, int, int]]:
+        """Return (id, ttl_ms, remaining_ms) of the leases with these last renewals, in order."""
+        leases, unseen = [], 0
+        for lease, renewal in sorted(renewals.items()):
+            left_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
+            if renewal is None or left_ms < -_EXPIRY_LATE_MS:
+                # It was granted or renewed after one poll, and had ended before the next.
+                left_ms = max(0, self._seen_ms - self.time_ms)
+                unseen += 1
+            ttl_ms = max(LEASE_TTL_MS_MIN, left_ms) if renewal is None else renewal.ttl_ms
+            leases.append((lease, ttl_ms, max(0, min(ttl_ms, left_ms))))
+        if unseen:
+            self.warnings.append(
+                f"{unseen} leases had ended before the follower of backups saw how long they last. Their records are "
+                f"restored, but end within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the nodes start"
+            )
+        return leases
+
+
+def _gap(revision: int) -> Refused:
+    return Refused(f"the changes after revision {revision} are missing; restore an earlier one", code="backup_damaged")
