@@ -1,0 +1,238 @@
+"""`kvstore backup --follow` and its restores, poll by poll, with an embedded store."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+import kvstore
+from kvstore import Client, Put, Refused
+from kvstore.cli.main import run
+from kvstore.client import backup_directory
+from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter
+from kvstore.client.backup_follower import Follower
+from kvstore.protocol import model
+from kvstore.protocol.backup import PagedHash
+from kvstore.protocol.backup_changes import Replay, show_time
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.limits import EMBEDDED_NODE
+from kvstore.server import offline
+from kvstore.state import machine
+from kvstore.state.storage import RocksStorage
+from kvstore.system import disk
+from kvstore.system.env import SystemChance, SystemFiles
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+
+HOUR_MS = 3_600_000
+
+
+class Site:
+    """A store, and a directory of its backups."""
+
+    def __init__(self, kv: Client, path: Path) -> None:
+        self.kv, self.path, self.backups = kv, path, path / "backups"
+        self._numbers = itertools.count()
+
+    @contextmanager
+    def following(self, *recipients: str, keep_s: float = 3600, base_every_s: float = 3600) -> Iterator[Follower]:
+        with closing(DirectoryWriter(str(self.backups), recipients)) as writer:
+            yield Follower(self.kv, writer, Mock(), keep_s=keep_s, base_every_s=base_every_s)
+
+    async def catch_up(self, *recipients: str, new_base: bool = False, keep_s: float = 3600) -> None:
+        """Start a follower, and end it when it has a base and all changes."""
+        with self.following(*recipients, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
+
+            async def has_all() -> bool:
+                return await follower.poll() and follower._making is None
+
+            await until(has_all, PATIENCE_S, "the follower has caught up", 0)
+
+    def reader(self) -> DirectoryReader:
+        return DirectoryReader(str(self.backups), None)
+
+    def restore(self, **moment: int) -> tuple[offline.Restored, Replay]:
+        replay = self.reader().replay(**moment)
+        self.restored = self.path / f"restored{next(self._numbers)}"
+        alone = (model.Member(EMBEDDED_NODE, "", "", "", True),)
+        arguments = (replay, str(self.restored), EMBEDDED_NODE, alone, "")
+        return offline.restore(SystemFiles(), SystemChance(), RocksStorage, *arguments), replay
+
+    async def digest(self, revision: int) -> bytes:
+        page, hashed = await self.kv.digest(b"", b"", revision=revision), PagedHash()
+        hashed.add_page(page.digest, page.count)
+        return hashed.digest()
+
+    def refusal(self, **moment: int) -> str:
+        with pytest.raises(Refused) as refused:
+            self.restore(**moment)
+        return refused.value.code
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    for name in ("sync", "sync_data"):
+        monkeypatch.setattr(disk, name, lambda fd: None)  # only for speed
+    async with kvstore.open_embedded(tmp_path / "store", timeout_s=PATIENCE_S) as kv:
+        await kv.put(b"first", b"1")
+        yield Site(kv, tmp_path)
+
+
+async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_count(site: Site) -> None:
+    kv = site.kv
+    await site.catch_up()
+    await asyncio.gather(*(kv.add(b"hot", 1) for _ in range(2)))  # in one entry of the log
+    await kv.txn(success=[Put(b"large/%d" % number, bytes(700_000)) for number in range(2)])  # in two pages
+    with site.following() as follower:
+        assert not await follower.poll()
+    restored, replay = site.restore()
+    assert (restored.revision, restored.digest) == (3, await site.digest(3))
+    assert site.refusal(revision=4) == site.refusal(at_ms=replay.time_ms + 1) == "backup_incomplete"
+    last = (await kv.delete(prefix=b"large/")).revision
+    await site.catch_up()
+    for revision in (2, 4, last):
+        assert site.restore(revision=revision)[0].digest == await site.digest(revision)
+    assert site.reader().check()
+
+
+async def test_a_time_is_that_of_the_commit_also_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    changes, outage_ms = site.kv.changes, 0
+
+    async def lagging(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
+        cluster_id, page = await changes(request)
+        return cluster_id, replace(page, clock_ms=page.clock_ms + outage_ms, lag_ms=page.lag_ms + outage_ms)
+
+    monkeypatch.setattr(site.kv, "changes", lagging)
+    await site.catch_up()
+    first_ms = site.reader().spans[0].first_ms
+    assert site.refusal(at_ms=first_ms - 1) == "backup_incomplete"
+    await site.kv.put(b"before or after the outage", b"")
+    outage_ms = HOUR_MS
+    await site.catch_up()
+    assert site.refusal(at_ms=first_ms + HOUR_MS // 2) == "backup_time_unclear"
+    await site.kv.put(b"after the outage", b"")
+    await site.catch_up()
+    at_ms = site.restore(revision=3)[1].time_ms
+    assert at_ms >= first_ms + HOUR_MS
+    assert [site.restore(at_ms=at)[0].revision for at in (at_ms - 1, at_ms)] == [2, 3]
+
+
+async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "RENEWALS_PER_PAGE", 2)
+    kv = site.kv
+    await kv.access_create("ops", admin=True)
+    await kv.access_create("removed", read=[b"a"])
+    await site.catch_up()
+    leases = [granted.lease for granted in await asyncio.gather(*(kv.grant_lease(600 + n) for n in range(6)))]
+    await kv.access_remove("removed")
+    revision = (await kv.txn(success=[Put(b"leased/%d" % n, b"", lease) for n, lease in enumerate(leases)])).revision
+    await kv.revoke_lease(leases.pop())
+    await site.catch_up()
+    restored, replay = site.restore(revision=revision)
+    assert (restored.leases, restored.access_keys) == (6, ("ops",))
+    assert any(warning.startswith("1 leases had ended") for warning in replay.warnings)
+    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
+        for number, lease in enumerate(leases):
+            status = await again.lease_status(lease)
+            assert (status.ttl_ms, status.key_count) == (1000 * (600 + number), 1)
+            assert status.remaining_ms > 300_000
+
+
+async def test_no_loss_in_the_directory_goes_unnoticed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_directory, "SEGMENT_BYTES", 1)
+    for _ in range(3):
+        await site.catch_up()
+        await site.kv.add(b"count", 1)
+    for file in sorted(set(site.backups.iterdir()) - {site.backups / "LOCK"}):
+        whole = file.read_bytes()
+        for damaged in (None, b"", whole[:-1], whole[:-1] + bytes([whole[-1] ^ 1])):
+            file.unlink() if damaged is None else file.write_bytes(damaged)
+            for read in (lambda: site.reader().check(), lambda: list(site.reader().replay().read())):
+                with pytest.raises(Refused, match="backup_damaged"):
+                    read()
+        file.write_bytes(whole)
+    max(site.backups.glob("*.log")).unlink()
+    assert site.restore(revision=2)[0].revision == 2
+    await site.catch_up()
+    assert site.restore()[0].revision == 4
+    assert "backup_failed" in (await site.kv.status()).alarms
+
+
+async def test_lost_history_is_a_gap_until_it_is_too_old(site: Site) -> None:
+    await site.catch_up()
+    for _ in range(2):
+        revision = (await site.kv.add(b"count", 1)).revision
+    await site.kv.compact(revision)
+    await site.catch_up()
+    assert "backup_failed" in (await site.kv.status()).alarms
+    assert site.refusal(revision=2) == "backup_incomplete"
+    with pytest.raises(Refused, match="does not have the changes from"):
+        site.reader().check()
+    await site.kv.add(b"count", 1)
+    await site.catch_up(new_base=True)
+    assert [span.bases for span in site.reader().spans] == [1, 2]
+    await site.catch_up(keep_s=-3600)
+    assert site.reader().check()
+    assert sorted(file.suffix for file in site.backups.iterdir()) == ["", "", ".base", ".log"]
+    assert site.restore()[0].digest == await site.digest(4)
+
+
+async def test_a_full_disk_raises_the_alarm_and_loses_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.catch_up()
+    await site.kv.put(b"second", b"2")
+    with monkeypatch.context() as full, site.following() as follower:
+        full.setattr(DirectoryWriter, "commit", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        with pytest.raises(OSError, match="No space"):
+            await follower.run()
+    assert "backup_failed" in (await site.kv.status()).alarms
+    assert site.restore()[0].revision == 1
+    await site.catch_up()
+    assert site.restore()[0].digest == await site.digest(2)
+
+
+async def test_a_directory_has_one_follower_and_one_cluster(site: Site) -> None:
+    await site.catch_up()
+    with site.following(), pytest.raises(StartupError, match="data_dir_in_use"):
+        DirectoryWriter(str(site.backups), ())
+    with pytest.raises(StartupError, match="data_dir_not_empty"):
+        DirectoryWriter(str(site.path), ())
+    site.restore()
+    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as site.kv:
+        with pytest.raises(StartupError, match="wrong_cluster"):
+            await site.catch_up()
+
+
+async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    from tests.kvstore.cli.test_encrypted_backups import key
+
+    public, identity = key(site.path / "key"), ("--identity", str(site.path / "key"))
+    await site.catch_up(public)
+    await site.kv.put(b"second", b"2")
+    await site.catch_up(public)
+    with pytest.raises(StartupError, match="are encrypted"):
+        await site.catch_up()
+    backups, base = str(site.backups), str(max(site.backups.glob("*.base")))
+    restore = ("restore", backups, "--data-dir", str(site.path / "restored"))
+    cases: tuple[Any, ...] = (
+        (("backup", "--check", backups), 0, "Only hashes"),
+        (("backup", "--check", backups, *identity), 0, "revisions 1 to 2"),
+        (("backup", "--check", base, *identity), 0, "1 records and 0 leases at revision 1"),
+        (("backup", "--check", base), 2, "--identity"),
+        (("backup", base, "--keep", "1d"), 2, "--keep cannot be used"),
+        (restore, 2, "--identity"),
+        ((*restore, "--at", "2030-01-31T13:00:00"), 2, "no time zone"),
+        ((*restore, "--at", "2020-01-31T13:00:00Z"), 1, "It can restore revisions 1 to 2"),
+        ((*restore, "--at", show_time(site.reader().spans[0].last_ms), *identity), 0, "2 records"),
+    )
+    for arguments, code, text in cases:
+        assert run(list(arguments)) == code
+        assert text in "".join(capsys.readouterr())
