@@ -28,7 +28,13 @@ SECONDS: Final = 35
 # It takes time to import a test module, also if none of its tests runs.
 MODULES_MAX: Final = 25
 # Each of these tests starts processes or simulates clusters for many seconds. They run only if they were changed.
-SLOW: Final = ("tests/cluster/", "tests/simulation/test_slice.py", "tests/hardships/", "tests/fuzz/")
+SLOW: Final = (
+    "tests/cluster/",
+    "tests/simulation/test_slice.py",
+    "tests/hardships/",
+    "tests/chaos_backup/",
+    "tests/fuzz/",
+)
 # It reads all sources, so it is near to every change of one.
 LAYERS: Final = "tests.repository.test_layers"
 

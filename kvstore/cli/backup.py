@@ -23,7 +23,7 @@ from kvstore.cli.logs import server_log
 from kvstore.cli.nodes import parse_peers, token_option
 from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
 from kvstore.cli.text import as_json, binary_output, print_json, print_result, print_table, progress, say
-from kvstore.client.backup import back_up_into, back_up_to
+from kvstore.client.backup import back_up_into, back_up_to, noted
 from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter, KeyNeeded, check_file, clear_text
 from kvstore.client.backup_follower import Follower
 from kvstore.client.client import Client
@@ -227,7 +227,7 @@ def _write_file(file: str, force: bool, recipients: tuple[str, ...], output: str
                 return await back_up_into(client, binary_output(), done, recipients)
             return await back_up_to(client, file, overwrite=force, progress=done, recipients=recipients)
 
-        made = connection.call(write)
+        made = connection.call(lambda client: noted(client, write(client)))
     digest = made.digest.hex()
     text = (
         f"{name}: {made.records} records and {made.leases} leases at revision {made.revision}, {made.size_bytes} "

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import secrets
 import stat
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, nullcontext
 from itertools import cycle
 from typing import Any, BinaryIO, Protocol, cast
@@ -15,7 +16,7 @@ from typing import Any, BinaryIO, Protocol, cast
 from msgspec.structs import replace
 
 from kvstore.protocol.backup import FORMAT, BackupWriter, Header, SavedLease
-from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import (
     LEASE_TTL_MS_MIN,
     AccessKey,
@@ -42,6 +43,9 @@ _ATTEMPTS_MAX = 6
 
 # If a whole backup were synced at its end, the log of a node on the same disk would wait for it.
 _SYNC_BYTES = 4 * 1024 * 1024
+
+# Enough for an election. A cluster that cannot keep notes yet lets each backup wait this long.
+_NOTE_TIMEOUT_S = 2.0
 
 # Called as `progress(done, total)`, with bytes of records. It starts at 0 again if the backup starts again.
 Progress = Callable[[int, int], object]
@@ -142,6 +146,22 @@ async def back_up_into(client: Source, stream: BinaryIO, progress: Progress, rec
     if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
         await asyncio.to_thread(disk.sync, stream.fileno())
     return made
+
+
+async def noted(client: Listener, making: Awaitable[BackupResult]) -> BackupResult:
+    """Wait for a backup, and tell the cluster of it. If the cluster cannot be told, only log a warning."""
+    now = asyncio.get_running_loop().time
+    began = now()
+    made = await making
+    try:
+        await client.note_backup(made.revision, now() - began, timeout=_NOTE_TIMEOUT_S)
+    except KvError as error:
+        logging.getLogger("kvstore").warning("the backup is complete, but the cluster was not told of it: %s", error)
+    return made
+
+
+class Listener(Protocol):
+    async def note_backup(self, revision: int, age_s: float = 0.0, *, timeout: float | None = None) -> None: ...
 
 
 class _ForwardOnly:

@@ -787,10 +787,10 @@ class Client:
         `KvError` if the store cannot be read.
         """
         try:
-            from kvstore.client.backup import back_up_to
+            from kvstore.client.backup import back_up_to, noted
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
-        return await back_up_to(self, path, overwrite=overwrite, progress=progress)
+        return await noted(self, back_up_to(self, path, overwrite=overwrite, progress=progress))
 
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:
         """Return one page of all records, as they were when the export began. `backup` uses this.

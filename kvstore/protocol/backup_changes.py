@@ -1,4 +1,4 @@
-"""What `kvstore backup --follow` saves between two bases, and how a restore finds one moment in it.
+"""The changes that `kvstore backup --follow` saves, and how a restore finds one moment in them.
 
 The follower polls the cluster. If anything has changed, the poll becomes a `Step`: commits, the leases that were
 renewed, and the access keys if they differ. The first step after the beginning of a base has all leases and all access
@@ -91,7 +91,7 @@ class Replay:
         self.log_time_ms = 0
         self.access = SavedAccess((), {})
         self.warnings: list[str] = []
-        """What may differ from the state at that moment."""
+        """Each warning names a part that may differ from the state at that moment."""
         self._seen_ms = 0
 
     def read(self) -> Generator[Commit | tuple[Renewal, ...], None, None]:

@@ -1,4 +1,4 @@
-"""Three nodes, writers, and `kvstore backup --follow` with a public key. The leader and the follower are killed in turn.
+"""Three nodes, writers, and an encrypted `kvstore backup --follow`. The leader and the follower are killed in turn.
 
 Meanwhile the cluster is asked for its digest at random revisions. At the end, all processes are killed at one moment,
 and the nodes' directories are deleted. Then each of these revisions is restored, and so are some times and the end.
@@ -141,7 +141,7 @@ class Backups(Campaign[Options]):
                     continue  # its answer may have the revision of another request
                 else:
                     await kv.txn(success=[Put(b"many/%04d" % number, chance.randbytes(1000)) for number in range(1000)])
-                    await kv.delete(prefix=b"many/")
+                    await kv.delete_prefix(b"many/")
                     continue
                 self._written.append(Written(revision, sent, time.time()))
 
@@ -170,7 +170,7 @@ class Backups(Campaign[Options]):
         for turn, victim in zip(range(1, turns + 1), itertools.cycle(("leader", "follower"))):
             await asyncio.sleep(chance.uniform(0, 1) * options.pause)
             if victim == "leader":
-                victim = await cluster.leader()  # noqa: PLW2901
+                victim = await cluster.leader()
                 cluster.kill(victim)
             else:
                 assert follower.running, follower.log()

@@ -12,6 +12,7 @@ import sys
 import time
 from pathlib import Path
 from typing import Any, BinaryIO
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -33,6 +34,14 @@ async def one_made(_client: object, file: BinaryIO, *_: object, **__: object) ->
     writer.leases(())
     end = writer.end()
     return BackupResult(1, end.records, end.leases, writer.size_bytes, end.digest)
+
+
+@pytest.fixture(autouse=True)
+def notes(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    """Take the notes of backups, because there is no cluster."""
+    taking = AsyncMock()
+    monkeypatch.setattr(kvstore.Client, "note_backup", taking)
+    return taking
 
 
 @pytest.fixture
@@ -66,6 +75,11 @@ def test_a_backup_is_synced_before_and_after_it_gets_its_name(directory: Path, m
     assert before[0].startswith("file.")
     assert before[0].endswith(".part")
     assert rest == [("replace", ["file"]), ("sync_dir", ["file"])]
+
+
+def test_the_cluster_hears_of_a_backup(directory: Path, notes: AsyncMock) -> None:
+    assert run(["backup", str(directory / "file")]) == 0
+    notes.assert_awaited_once()
 
 
 def test_a_backup_without_a_directory_in_its_name(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from kvstore import Client
 from kvstore.cli.main import run
 from kvstore.client import backup as client_backup
 from tests.kvstore.cli.test_backup import one_made
@@ -25,6 +27,7 @@ def test_only_the_private_key_opens_an_encrypted_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(client_backup, "back_up", one_made)
+    monkeypatch.setattr(Client, "note_backup", AsyncMock())
     monkeypatch.chdir(tmp_path)
     mine, spare = key(tmp_path / "mine"), key(tmp_path / "spare")
     key(tmp_path / "other")

@@ -97,7 +97,7 @@ async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_coun
     restored, replay = site.restore()
     assert (restored.revision, restored.digest) == (3, await site.digest(3))
     assert site.refusal(revision=4) == site.refusal(at_ms=replay.time_ms + 1) == "backup_incomplete"
-    last = (await kv.delete(prefix=b"large/")).revision
+    last = (await kv.delete_prefix(b"large/")).revision
     await site.catch_up()
     for revision in (2, 4, last):
         assert site.restore(revision=revision)[0].digest == await site.digest(revision)
@@ -129,8 +129,8 @@ async def test_a_time_is_that_of_the_commit_also_if_log_time_lags(site: Site, mo
 async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "RENEWALS_PER_PAGE", 2)
     kv = site.kv
-    await kv.access_create("ops", admin=True)
-    await kv.access_create("removed", read=[b"a"])
+    await kv.access_add("ops", admin=True)
+    await kv.access_add("removed", read=[b"a"])
     await site.catch_up()
     leases = [granted.lease for granted in await asyncio.gather(*(kv.grant_lease(600 + n) for n in range(6)))]
     await kv.access_remove("removed")
