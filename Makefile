@@ -23,7 +23,7 @@ help:
 	@echo "  make lint             ruff, mypy, and the wording of comments and pages"
 	@echo "  make test-long        the same with more seeds, kills and losses of power"
 	@echo "  make test-slow        the same while other work takes three quarters of the machine: no test may race the clock"
-	@echo "  make pictures         take the screenshots of the README again (PICTURES='--all build/pictures' takes every page)"
+	@echo "  make pictures         take the screenshots of the docs again (PICTURES='--all build/pictures' takes every page)"
 	@echo "  make browser-deps     install Chromium, for the tests in the browser (Debian package; asks for root)"
 	@echo
 	@echo "Faults and attacks"

@@ -44,13 +44,10 @@ def run(arguments: list[str], directory: Path) -> str:
     return printed
 
 
-@pytest.mark.parametrize("example", [each.text for each in examples(README)], ids=["async", "sync"])
-def test_the_client_example_runs(example: str, tmp_path: Path) -> None:
-    printed = run(["-c", example], tmp_path)
+def test_the_ten_lines_of_the_readme_print_the_shown_output(tmp_path: Path) -> None:
+    ((_, example),) = examples(README)
     assert len([line for line in example.splitlines() if line]) <= 10
-    *placed, refusal = printed.splitlines()
-    assert [line.startswith("TxnResult(") for line in placed] == [True] * 3
-    assert refusal.endswith("[out_of_range]")
+    assert run(["-c", example], tmp_path).splitlines() == expected(README) != []
 
 
 @pytest.mark.parametrize("text", [GUIDE, REDIS], ids=["guide", "redis"])

@@ -51,7 +51,7 @@ async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: 
         await give_access(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES], tmp_path)
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES}") as mine:
             readme = (ROOT / "README.md").read_text(encoding="utf-8")
-            for key in re.findall(r'(?:put|Put|Add)\(b"([^"]+)"', readme) + re.findall(r"kvstore put (\S+)", readme):
+            for key in re.findall(r"kvstore put (\S+)", readme):
                 await mine.put(key.encode(), b"1")
             for key in (b"orders/order/0", b"users/user/1"):
                 assert [await code_of(mine.get(key)), await code_of(mine.put(key, b""))] == ["access_denied"] * 2
