@@ -492,7 +492,8 @@ class LeaseMoves:
             lease_id = first_id + (1 << bits) + revision % (1 << bits)
             if lease_id not in self._new and changes.find(lease_id) is None:
                 changes.check_count(len(self._new) + 1)
-                self._new[lease_id] = Lease(lease_id, ttl_ms, 1000 * end_s, {}, 0)
+                # As for every lease, its deadline less its time to live is the time of its grant.
+                self._new[lease_id] = Lease(lease_id, 1000 * end_s - changes.now_ms, 1000 * end_s, {}, 0)
             # A new lease has room, because all records of one request fit into a lease.
             if lease_id in self._new or self._has_room(lease_id, 1000 * end_s, size_bytes):
                 self._move(lease_id, 1, size_bytes)

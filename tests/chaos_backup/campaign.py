@@ -36,7 +36,7 @@ _TIME_SLACK_S = 1.0
 
 
 class Options(msgspec.Struct, frozen=True):
-    kills: Annotated[int, option("how often the leader is killed, and how often the follower"), msgspec.Meta(ge=1)] = 10
+    kills: Annotated[int, option("how often the leader is killed, and how often the follower")] = 10
     pause: Annotated[float, option("the seconds between two kills, on average")] = 4.0
     restores: Annotated[int, option("at how many random revisions a restore is compared")] = 20
     times: Annotated[int, option("at how many random times a restore is compared")] = 5
@@ -128,7 +128,9 @@ class Backups(Campaign[Options]):
         while True:
             key, kind, sent = b"key/%05d" % chance.randrange(_KEYS), chance.random(), time.time()
             with suppress(KvError):  # only acknowledged writes count
-                if kind < 0.6:
+                if kind < 0.1:
+                    revision = (await kv.put(key, b"for a while", ttl=chance.uniform(1, 5))).revision
+                elif kind < 0.6:
                     revision = (await kv.put(key, chance.randbytes(100))).revision
                 elif kind < 0.9:
                     revision = (await kv.txn(success=[Add(b"ada", 1), Add(b"bob", -1), Delete(key)])).revision

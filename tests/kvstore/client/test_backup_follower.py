@@ -132,15 +132,18 @@ async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pyte
     await kv.access_add("ops", admin=True)
     await kv.access_add("removed", read=[b"a"])
     await site.catch_up()
+    await kv.put(b"with a ttl", b"", ttl=10**8)  # the end of its lease is rounded up by hours
     leases = [granted.lease for granted in await asyncio.gather(*(kv.grant_lease(600 + n) for n in range(6)))]
     await kv.access_remove("removed")
     revision = (await kv.txn(success=[Put(b"leased/%d" % n, b"", lease) for n, lease in enumerate(leases)])).revision
     await kv.revoke_lease(leases.pop())
     await site.catch_up()
     restored, replay = site.restore(revision=revision)
-    assert (restored.leases, restored.access_keys) == (6, ("ops",))
+    assert (restored.leases, restored.access_keys) == (7, ("ops",))
     assert any(warning.startswith("1 leases had ended") for warning in replay.warnings)
     async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
+        (shared,) = (await again.range(b"with a ttl")).records
+        assert (await again.lease_status(shared.lease)).remaining_ms > 10**11 - 300_000
         for number, lease in enumerate(leases):
             status = await again.lease_status(lease)
             assert (status.ttl_ms, status.key_count) == (1000 * (600 + number), 1)
