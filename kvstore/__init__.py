@@ -1,11 +1,12 @@
 """kvstore: a replicated, transactional key-value store.
 
     async with kvstore.connect("127.0.0.1:7421,127.0.0.1:7422") as kv:
-        await kv.put(b"user/1", b"Ada")
-        await kv.txn(success=[kvstore.Add(b"stock/42", -1, min=0), kvstore.Put(b"order/1001", b"one")])
+        await kv.put(("user", 1), "Ada")
+        await kv.txn(success=[kvstore.Add(("stock", 42), -1, min=0), kvstore.Put(("order", 1001), "one")])
 
 - `connect` returns a client of a cluster. `open_embedded` runs a store inside this process. Both clients have the same
   calls, those of `Client`, for asyncio.
+- `kv.collection("orders", Order)` stores objects, such as dataclasses, instead of text and bytes.
 - Without asyncio, write `with` instead of `async with`. Then `kv` is a `SyncClient`, whose calls block.
 - To keep a blocking client in a module, as Flask and Django programs do, use `connect_sync` or `open_embedded_sync`.
 

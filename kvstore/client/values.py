@@ -23,8 +23,6 @@ T = TypeVar("T")
 
 # An error of msgspec may quote a value, which may have a megabyte. The path to the field is at its end.
 _REASON_CHARACTERS_MAX = 300
-# Bytes that are not UTF-8 raise a `UnicodeError`, and JSON that is nested too deeply a `RecursionError`.
-_UNREADABLE = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 
 class Values(Generic[T]):
@@ -50,7 +48,7 @@ class Values(Generic[T]):
             # msgspec complains of the `null` that it wrote for a `nan`. Only such a number differs from itself.
             if (difference := _difference(value, value)) is None:
                 raise TypeError(self._refusal(key, error)) from None
-        except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
+        except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError) as error:
             raise ValueError(self._refusal(key, error)) from None
         if difference is not None:
             path, given, read = difference
@@ -64,19 +62,19 @@ class Values(Generic[T]):
         """Return the value of a record. Raises `RecordMismatch`."""
         try:
             return self._decoder.decode(record.value)
-        except _UNREADABLE as error:
+        except Exception as error:  # msgspec has several kinds, and a `__post_init__` may raise any
             raise RecordMismatch(
                 f"the record {show_key(record.key)} does not fit the type {self.name}: {_short(error)}; "
                 "write it anew, delete it, or change the type",
                 key=record.key,
-            ) from None
+            ) from error
 
     def _refusal(self, key: bytes, reason: object) -> str:
         return f"the value for {show_key(key)} cannot be stored as {self.name}: {_short(reason)}"
 
 
 def _short(reason: object) -> str:
-    text, half = str(reason), _REASON_CHARACTERS_MAX // 2
+    text, half = str(reason) or type(reason).__name__, _REASON_CHARACTERS_MAX // 2
     return text if len(text) <= _REASON_CHARACTERS_MAX else f"{text[:half]}…{text[-half:]}"
 
 
