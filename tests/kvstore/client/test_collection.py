@@ -133,7 +133,9 @@ async def test_keys_stay_in_their_collection_and_in_their_order(kv: Client) -> N
         await orders.put((), ADA)
 
 
-@pytest.mark.parametrize("stored", [b'{"buyer": "ada"}', b'{"buyer": "", "total": 1}', b'{"x":' + b"[" * 100_000], ids=len)
+@pytest.mark.parametrize(
+    "stored", [b'{"buyer": "ada"}', b'{"buyer": "", "total": 1}', b'{"x":' + b"[" * 100_000], ids=len
+)
 async def test_a_record_that_does_not_fit_names_its_key_and_stops_no_loop(kv: Client, stored: bytes) -> None:
     orders = kv.collection("orders", Order)
     async with orders.watch() as watch:
