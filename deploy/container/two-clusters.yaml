@@ -25,10 +25,10 @@ services:
         for node in u1 u2 u3; do
           test -e /certs/$$node.pem || kvstore certs node $$node --address $$node --certs /certs
         done
-        for name in admin users pages; do
+        for name in admin users; do
           test -e /certs/$$name.pem || kvstore certs client $$name --certs /certs
         done
-        for name in u1 u2 u3 admin users pages; do
+        for name in u1 u2 u3 admin users; do
           mkdir -p /certs/for/$$name
           cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
         done
@@ -79,12 +79,6 @@ services:
       - {type: volume, source: users-certs, target: /certs, read_only: true, volume: {subpath: for/users}}
     environment:
       KVSTORE_URL: kvstore://u1:7421,u2:7421,u3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
-  pages:
-    <<: *after-certs
-    volumes:
-      - {type: volume, source: users-certs, target: /users-certs, read_only: true, volume: {subpath: for/pages}}
-    environment:
-      KVSTORE_USERS_URL: kvstore://u1:7421,u2:7421,u3:7421?ca=/users-certs/ca.pem&certificate=/users-certs/pages.pem
 
 volumes:
   users-certs:

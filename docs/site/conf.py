@@ -24,6 +24,7 @@ NAVIGATION = {
         "docs/consistency": "How fresh a read is",
         "docs/deploy": "Deploy",
         "docs/operations": "Operations",
+        "docs/console": "The console",
         "docs/backups": "Backups to the second",
         "docs/performance": "Performance",
         "docs/scale": "Scale",

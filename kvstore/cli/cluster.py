@@ -11,7 +11,7 @@ import msgspec
 from kvstore.cli.options import Connection, NodeName, connection_options, output_option
 from kvstore.cli.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
 from kvstore.client.client import Client
-from kvstore.client.members import member_status, newest_status
+from kvstore.client.members import member_status, newest_status, probe_quorum
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import Member, NodeStatus
 
@@ -19,8 +19,6 @@ from kvstore.protocol.model import Member, NodeStatus
 _STATUS_TIMEOUT_S = 1.0
 _POLL_S = 0.05
 STATUS_COLUMNS = ("node", "address", "role", "leader", "term", "commit", "applied", "revision", "tls", "note")
-# Any key will do: what counts is that a majority answers.
-_PROBED_KEY = b"health"
 
 Answers = list[tuple[Member, NodeStatus | KvError]]
 
@@ -82,7 +80,7 @@ def health(output: str, connection: Connection) -> int:
 
     async def look(client: Client) -> tuple[str, Answers]:
         try:
-            await _probe(client)
+            await probe_quorum(client)
             nodes = await _ask_all(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
         except KvError as error:
             return str(error), []
@@ -141,19 +139,10 @@ def _problems(nodes: Answers) -> dict[str, str]:
     return {member.name: why for member, answer in nodes if (why := problem(answer))}
 
 
-async def _probe(client: Client) -> None:
-    """Raise `KvError` unless a majority answers."""
-    try:
-        await client.get(_PROBED_KEY)
-    except Refused as refused:
-        if refused.code != "access_denied":  # this is an answer as well
-            raise
-
-
 async def _why_unusable(client: Client, nodes: Answers) -> str:
     """Return why the cluster refuses reads or writes. The text is empty if it accepts both."""
     try:
-        await _probe(client)
+        await probe_quorum(client)
     except KvError as error:
         return f"{error}; {_who_answers(nodes)}"
     answers = [answer for _, answer in nodes if not isinstance(answer, KvError)]

@@ -90,6 +90,7 @@ MODULES = {
     "certs": ("certs",),
     "access": ("access",),
     "redis": ("redis",),
+    "console": ("console",),
     "backup": ("backup", "restore", "verify", "inspect", "recover"),
 }
 

@@ -949,7 +949,12 @@ class Client:
         return expect(result, NodeReport)
 
     async def sizes(
-        self, prefix: Key = b"", *, records_max: int = RECORDS_MAX, timeout: float | None = None
+        self,
+        prefix: Key = b"",
+        *,
+        records_max: int = RECORDS_MAX,
+        level: Level = "linearizable",
+        timeout: float | None = None,
     ) -> tuple[PrefixSize, ...]:
         """Return the 100 largest groups of records below a prefix, the largest first. A last item, with `prefix`
         itself, has all other records.
@@ -959,14 +964,14 @@ class Client:
 
         A group ends with the next `/` or `:` of its keys, or with the next part of a tuple. The count stops after about
         `records_max` records, or earlier if they are large. Groups that it has not finished are not `complete`. It
-        reads many pages, each as it is then, and `timeout` is for each of them.
+        reads many pages, each as it is then, and `timeout` is for each of them. `level` is that of `get`.
 
         Raises `Refused` with the code `access_denied` if the client may not read all records with this prefix.
         """
+        ask, whom = _level(level)
 
         async def read(request: model.CountSizes) -> model.SizesPage:
-            result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
-            return expect(result, model.SizesPage)
+            return expect(await self._read(request, ask, 0, timeout, whom), model.SizesPage)
 
         if records_max < 1:
             raise ValueError(f"records_max must be at least 1, not {records_max}")

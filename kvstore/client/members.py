@@ -8,6 +8,18 @@ from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member, NodeStatus
 
+# Any key will do: what counts is that a majority answers.
+_PROBED_KEY = b"health"
+
+
+async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
+    """Raise `KvError` unless a majority answers. This needs no right."""
+    try:
+        await client.get(_PROBED_KEY, timeout=timeout)
+    except Refused as refused:
+        if refused.code != "access_denied":  # this is an answer as well
+            raise
+
 
 async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:
     """Return the leader's status. If the leader cannot be asked, return the status of any node, which may know only an

@@ -17,4 +17,5 @@ HISTORY_BYTES = 1024**3
 # The ports of the first node of `kvstore dev`. The commands look for a node there.
 PEER_PORT = 7411
 CLIENT_PORT = 7421
+CONSOLE_ADDRESS = "127.0.0.1:7400"
 REDIS_ADDRESS = "127.0.0.1:6379"

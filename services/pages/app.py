@@ -1,8 +1,7 @@
-"""The pages for browsers: the shop, the back office, and the cluster. docs/pages.md shows them."""
+"""The pages for browsers: the shop and the back office. docs/pages.md shows them."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -10,17 +9,15 @@ import aiohttp
 from aiohttp import web
 
 import kvstore
-from services.pages.cluster.controls import Controls
-from services.pages.cluster.monitor import Monitor
-from services.pages.cluster.page import ClusterPage
 from services.pages.cookie import HEADER_BYTES_MAX
+from services.pages.demo.controls import Controls
+from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, orders, products, second_factor, sign_in
 from services.pages.staff import audit, customers, overview
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
 from services.pages.visit import Backends, Site
-from services.shared.customer_keys import beside
 from services.shared.private_files import renewed_secret
 from services.shared.web import tracing
 from services.shared.web.app import plain_app
@@ -46,12 +43,13 @@ _PARTS = (
 
 
 def checked_site(
-    users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, users_endpoints: str, *, is_demo: bool
+    users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, console_url: str, *, is_demo: bool
 ) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
-    if public_url:
-        check_service_url("--public-url", public_url, insecure=True)
+    for option, url in (("--public-url", public_url), ("--console-url", console_url)):
+        if url:
+            check_service_url(option, url, insecure=True)
     try:
         zone = ZoneInfo(time_zone) if time_zone else None
     except (ZoneInfoNotFoundError, ValueError, OSError):
@@ -63,7 +61,7 @@ def checked_site(
         name=name,
         public_url=public_url.rstrip("/"),
         zone=zone,
-        users_endpoints=users_endpoints,
+        console_url=console_url,
         is_demo=is_demo,
     )
 
@@ -82,18 +80,16 @@ def create_app(
     site: Site,
     open_controls: Callable[[kvstore.Client], Controls] | None = None,
 ) -> web.Application:
-    """Make the application. `store` is the cluster of the order service, or the only one. `open_controls` makes the
-    buttons of the demo. Raises what `kvstore.connect` raises.
-
-    The pages only show the state of a cluster. So they start without one, and are ready without one."""
+    """Make the application. `open_controls` makes the buttons of the demo, and only they use `store`. So the pages
+    start without a store, and are ready without one."""
     assert site.is_demo == (open_controls is not None)
     controls = open_controls(store) if open_controls is not None else None
-    users_store = kvstore.connect(site.users_endpoints) if site.users_endpoints else None
-    monitors = {name: Monitor(one) for name, one in (("orders", store), ("users", users_store)) if one is not None}
     backends = Backends(site)
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
     pages = [page for part in _PARTS for page in part.PAGES]
-    app.add_routes(Router(site, backends, limit).routes([*pages, ClusterPage(monitors, controls).page()]))
+    if controls is not None:
+        pages.append(DemoPage(controls).page())
+    app.add_routes(Router(site, backends, limit).routes(pages))
 
     async def running(_: web.Application) -> AsyncIterator[None]:
         # Requests in flight and streams have their own limits. With one more here, streams could keep pages waiting.
@@ -105,14 +101,6 @@ def create_app(
             await backends.renewals.close()
         if controls is not None:
             await controls.close()
-        if users_store is not None:
-            await users_store.close()
-
-    async def monitoring() -> None:
-        # In the demo, the first visitor already finds plots.
-        first_views = [monitor.view() for monitor in monitors.values() if site.is_demo]
-        await asyncio.gather(*(monitor.run() for monitor in monitors.values()), *first_views)
 
     app.cleanup_ctx.append(running)
-    app.cleanup_ctx.append(beside(monitoring))
     return app

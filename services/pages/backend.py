@@ -30,7 +30,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for t
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
 # A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
 _ROUNDS_MAX: Final = 4
-_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for the page of the cluster
+_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for answers that need neither
 # With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
 _AWAY_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
 

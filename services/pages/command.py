@@ -7,13 +7,7 @@ from typing import Any
 
 import click
 
-from services.shared.command_line import (
-    Command,
-    endpoints_option,
-    serve,
-    serving_options,
-    users_endpoints_option,
-)
+from services.shared.command_line import Command, endpoints_option, serve, serving_options
 from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.shared.web.serve import check_service_url, is_loopback
 
@@ -26,7 +20,7 @@ from services.shared.web.serve import check_service_url, is_loopback
 @click.option("--name", default="kvstore shop", show_default=True, help="The name of the shop, on each page.")
 @click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
 @click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
-@users_endpoints_option("pages")
+@click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
 @click.option(
     "--demo", "demo_dir", default="", metavar="DIRECTORY",
     help="Let anybody on this machine kill nodes and start a flash sale. Name the --data-dir of `kvstore dev`.",
@@ -37,30 +31,29 @@ def main(
     name: str,
     public_url: str,
     time_zone: str,
-    users_endpoints: str,
+    console_url: str,
     demo_dir: str,
     **options: Any,
 ) -> None:
-    """Run the pages for browsers: the shop, the back office, and the cluster.
+    """Run the pages for browsers: the shop and the back office.
 
     They need both services, and ask the store only for its status. To try them, type `make run`.
 
     \b
     Variables:
-      KVSTORE_URL           the cluster that /cluster shows
-      KVSTORE_USERS_URL     a second one, if the user service has its own
-      KVSTORE_CLUSTER_FILE  a file that keeps the id of the first
+      KVSTORE_URL           the cluster with whose clock the pages compare their own
+      KVSTORE_CLUSTER_FILE  a file that keeps its id
       PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
 
     Start both services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one
     client.
     """
     from services.pages.app import checked_site, create_app
-    from services.pages.cluster.demo_controls import DemoControls
+    from services.pages.demo.demo_controls import DemoControls
 
     check_service_url("--users-url", users_url, options["insecure"])
     check_service_url("--orders-url", orders_url, options["insecure"])
-    site = checked_site(users_url, orders_url, name, public_url, time_zone, users_endpoints, is_demo=bool(demo_dir))
+    site = checked_site(users_url, orders_url, name, public_url, time_zone, console_url, is_demo=bool(demo_dir))
     if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")
     controls = partial(DemoControls, data_dir=demo_dir, users_url=site.users_url, orders_url=site.orders_url)

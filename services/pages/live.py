@@ -28,7 +28,7 @@ from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE, began_to_stream
 from services.shared.web.streams import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
 
-LIFE_S: Final = 120.0  # somebody who has lost a role sees the cluster for at most this long
+LIFE_S: Final = 120.0  # somebody who has lost a role sees a page for at most this long
 STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service
 STREAMS_EACH_MAX: Final = 10  # of one visitor. Only tabs that can be seen have a stream
 

@@ -42,8 +42,8 @@ class Site(Struct, frozen=True, kw_only=True):
     - `secret`: encrypts the cookies.
     - `public_url`: the address at which browsers reach the pages. If it is empty, the request says it.
     - `zone`: the shop's time zone, or None for that of this machine.
-    - `users_endpoints`: the URL of the user service's cluster, if it has its own. `/cluster` then shows both.
-    - `is_demo`: anybody may see the cluster, and use its buttons.
+    - `console_url`: the address of `kvstore console`, or empty. Staff get a link to it.
+    - `is_demo`: there is the page `/demo`, and anybody may use its buttons.
     """
 
     users_url: str
@@ -52,7 +52,7 @@ class Site(Struct, frozen=True, kw_only=True):
     name: str = "kvstore shop"
     public_url: str = ""
     zone: tzinfo | None = None
-    users_endpoints: str = ""
+    console_url: str = ""
     is_demo: bool = False
 
 
@@ -80,7 +80,6 @@ class Visit:
         """The services without whose answers the page is made. It says so at its top."""
         self._renewals = backends.renewals
         self.is_stream = False
-        self.has_asked_role = False
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
         if address := client_address(request):
             headers[FORWARDED_FOR] = address

@@ -50,8 +50,6 @@ STATES: Final = {
     "closed": (N_("Closed"), "plain"),
     "leader": (N_("Leader"), "good"),
     "follower": (N_("Follower"), "plain"),
-    "candidate": (N_("Candidate"), "warn"),
-    "learner": (N_("Learner"), "info"),
     "down": (N_("Down"), "bad"),
 }
 # An event of a part is told as "Parcel 1: Shipped".

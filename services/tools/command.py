@@ -167,6 +167,7 @@ def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: 
     "--redis", default="", metavar="HOST:PORT", help="The address of `kvstore redis`, to be printed at the end."
 )
 @click.option("--pages-url", default="", help="The address of the pages. With it, the demo also loads test products.")
+@click.option("--console-url", default="", help="The address of `kvstore console`, to be printed at the end.")
 @click.option("--stay", is_flag=True, help="Keep running after the demo, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print only the measured times, as one JSON object.")
 def demo(
@@ -176,6 +177,7 @@ def demo(
     data_dir: str,
     redis: str,
     pages_url: str,
+    console_url: str,
     stay: bool,
     as_json: bool,
 ) -> None:
@@ -189,7 +191,7 @@ def demo(
 
     running = run_demo(
         users_url, orders_url, psp_url, data_dir,
-        redis=redis, pages_url=pages_url, stay=stay, as_json=as_json,
+        redis=redis, pages_url=pages_url, console_url=console_url, stay=stay, as_json=as_json,
     )  # fmt: skip
     sys.exit(asyncio.run(running))
 

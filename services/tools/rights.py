@@ -11,7 +11,7 @@ record: a read of it shows that the store has a quorum.
 | `users` | the user service, and the commands that do a part of its work |
 | `orders` | the order service |
 | `worker` | the workers of the order service |
-| `pages` | the pages in the browser. It reads and writes no record. `/cluster` only asks the nodes for their state |
+| `pages` | the pages in the browser. It reads and writes no record, and only asks the nodes for their state |
 | `audit` | `python -m services audit`. It reads the records of both services, and has no master key |
 | `backup` | `kvstore backup`, which reads everything |
 | `examples` | programs of your own beside the shop of `make run`, such as those of the README |
@@ -68,6 +68,6 @@ RIGHTS: Final[dict[str, Rights]] = {
 NOT_IN_EVERY_SHOP: Final = frozenset({EXAMPLES, "redis"})
 # The programs that use the cluster of a service, if each service has its own.
 PROGRAMS: Final = {
-    Service.USERS: ("users", "pages", "audit", "backup"),
+    Service.USERS: ("users", "audit", "backup"),
     Service.ORDERS: ("orders", "worker", "pages", "audit", "backup"),
 }

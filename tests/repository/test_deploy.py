@@ -238,7 +238,7 @@ def test_the_manifests_are_valid() -> None:
         ("one-cluster", {"kvstore": {"kvstore", "users", "orders", "worker", "pages"}}),
         (
             "two-clusters",
-            {"kvstore": {"kvstore", "orders", "worker", "pages"}, "users-kvstore": {"users-kvstore", "users", "pages"}},
+            {"kvstore": {"kvstore", "orders", "worker", "pages"}, "users-kvstore": {"users-kvstore", "users"}},
         ),
     ],
 )

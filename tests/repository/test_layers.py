@@ -29,8 +29,9 @@ KVSTORE = {
     "server": LOWEST | OUTSIDE | {"system.pauses", "state", "raft", "redis"},
     "client": LOWEST | {"system"},
     "gateway": LOWEST | {"system", "redis", "client"},
+    "console": {"protocol", "system", "client"},
     "embedded": LOWEST | {"system", "state", "raft", "server", "client"},
-    "cli": LOWEST | {"system", "state", "raft", "server", "client", "embedded", "gateway", "redis", ""},
+    "cli": LOWEST | {"system", "state", "raft", "server", "client", "embedded", "gateway", "console", "redis", ""},
     "": LOWEST | {"client", "embedded", "system.certificates", "system.https"},
 }
 BASE = {"shared", "contracts"}

@@ -82,6 +82,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/web/test_clients.py::test_the_address_of_a_client",
         "services/shared/web/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
     ),
+    "console": ("kvstore/console/test_app.py", "kvstore/console/test_pages.py"),
     "metrics": (
         "services/shared/web/test_web.py::test_clients_get_no_metrics",
         "services/test_service_process.py::test_metrics_need_a_port_of_their_own",

@@ -27,8 +27,8 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import OrderState
-from services.pages.cluster.controls import Sale
-from services.pages.cluster.local_cluster import DemoFailed
+from services.pages.demo.controls import Sale
+from services.pages.demo.local_cluster import DemoFailed
 from services.shared.private_files import secret
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role

@@ -11,7 +11,7 @@ import uuid
 from contextlib import aclosing
 from typing import Any, Final
 
-from services.pages.cluster.local_cluster import DemoFailed
+from services.pages.demo.local_cluster import DemoFailed
 from services.tools.demo.report import Report
 from services.tools.shoppers.accounts import ADDRESS, Account
 

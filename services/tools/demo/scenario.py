@@ -32,7 +32,7 @@ import msgspec
 from rich.markup import escape
 
 import kvstore
-from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, dev_store
+from services.pages.demo.local_cluster import DemoFailed, LocalCluster, dev_store
 from services.shared.local_shop import EXAMPLES, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
@@ -72,11 +72,12 @@ async def run_demo(
     *,
     redis: str = "",
     pages_url: str = "",
+    console_url: str = "",
     stay: bool,
     as_json: bool,
 ) -> int:
-    """Run the demo, and print its output. `redis` is the address for Redis clients, and `pages_url` that for
-    browsers. Both may be empty. Returns the exit code: 0 if all steps passed."""
+    """Run the demo, and print its output. `redis` is the address for Redis clients, and the URLs after it are for
+    browsers. Each may be empty. Returns the exit code: 0 if all steps passed."""
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -94,6 +95,10 @@ async def run_demo(
             report.say("[bold]Redis programs can use the store as well[/]")
             report.plain(f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`")
             report.say()
+        if console_url:
+            report.say("[bold]The console shows the nodes and the records[/]")
+            report.plain(f"  {console_url}    sign in with the line in {data_dir}/access/{ADMIN}")
+            report.say()
         report.statistics.passed = True
     except asyncio.CancelledError:
         report.statistics.failure = "interrupted"  # only for the JSON output: a person has just pressed Ctrl-C
@@ -108,7 +113,7 @@ async def run_demo(
     if pages_url:
         report.say(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
         report.say()
-        report.say(f"[bold]Open the shop, its back office and the cluster:  {escape(pages_url)}[/]")
+        report.say(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")
     if stay:
         await stop.wait()
     return 0

@@ -399,7 +399,7 @@ def test_the_status_as_json_has_every_field_of_a_node(
 class Reading:
     """A client whose reads succeed."""
 
-    async def get(self, _key: bytes) -> None:
+    async def get(self, _key: bytes, timeout: float | None) -> None:
         return None
 
 

@@ -49,9 +49,9 @@ async def served(path: Path, **changed: Any) -> AsyncIterator[Served]:
     env = system_environment(asyncio.get_running_loop())
     log = RecordingLog()
     members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
-    usual = {"cluster_id": "c", "members": members}
+    usual = {"cluster_id": "c", "members": members, "client_listen": "127.0.0.1:0"}
     options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0", heartbeat_ms=20,
+        name="n1", data_dir=str(path / "n1"), peer_listen="127.0.0.1:0", heartbeat_ms=20,
         election_min_ms=70, election_max_ms=80, **{**usual, **changed},
     )  # fmt: skip
     node = build_node(options, env, log)

@@ -161,12 +161,12 @@ def return_one_piece(customer: Person) -> None:
 def sell_and_kill(visitor: Person) -> int:
     """Start a flash sale, and kill the leader while the stock falls. Return the term of this leader."""
     page = visitor.page
-    page.goto("/cluster")
+    page.goto("/demo")
     expect(page.locator("#health")).to_contain_text("All nodes are up")
     visitor.press("Start a flash sale")
     expect(page.locator("#sale-left")).to_have_text(re.compile(r"^([123]\d\d|\d\d?)$"))
     expect(page.locator("#sale-sold")).not_to_have_text("0")
-    term = int(page.locator("#term").inner_text())
+    term = int(page.locator(".leader .term").inner_text())
     visitor.press(f"Kill {page.locator('.node.leader h3').inner_text()}")
     return term
 
@@ -213,7 +213,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
         "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
-        "cluster": "/cluster",
+        "demo": "/demo",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip
     groups = ((None, of_guest), (customer, of_customer), (staff, of_staff))

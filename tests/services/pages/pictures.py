@@ -1,4 +1,4 @@
-"""`make pictures`: takes the four screenshots of the README again.
+"""`make pictures`: takes the screenshots of the README and of docs/console.md again.
 
 With `--all`, it also takes one of each page, light and dark, wide and narrow. Look at them after you change a page.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import io
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -14,13 +15,14 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import Page, expect
 
+from tests.browser import NARROW, NO_CHROMIUM, WIDE, chromium
 from tests.cluster.harness import ROOT
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
-from tests.services.pages.running import NARROW, NO_CHROMIUM, WIDE, Running, chromium, running
+from tests.services.pages.running import Running, running
 
 PICTURES = ROOT / "docs" / "pictures"
-_OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and the cluster, during a sale
+_OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and the demo, during a sale
 
 
 def take(page: Page, path: Path, *, is_whole: bool = False) -> None:
@@ -44,18 +46,26 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
     for name, scheme in _OF_README.items():
         with window(name, color_scheme=scheme).context as context:
             take(context.pages[0], PICTURES / f"{name}.webp")
-    with window("cluster", color_scheme="dark").context as context:
+    with window("demo", color_scheme="dark").context as context:
         (page,) = context.pages
+        console = shop.window(viewport={**WIDE, "height": 900})
+        console.goto(shop.console_url)
+        console.get_by_label("Access key").fill(shop.admin_key.strip())
+        console.keyboard.press("Enter")
+        # The plots fill for half a minute, and the sale gets the other half.
+        expect(console.locator(".curve").last).to_have_attribute("d", re.compile(r"^M[1-4]\d\d "), timeout=60_000)
         journeys.sell_and_kill(Person(page))
         expect(page.locator("#sale-state")).to_contain_text("The sale is over")
         take(page, PICTURES / "cluster.webp")
+        expect(console.locator("#health")).to_contain_text("All nodes are up")
+        take(console, PICTURES / "console.webp")
     for name in pages if directory is not None else ():
         with window(name, locale=locale).context as context:
             (page,) = context.pages
             for scheme in ("light", "dark"):
                 page.emulate_media(color_scheme=scheme)
                 for width, size in (("wide", WIDE), ("narrow", NARROW)):
-                    page.set_viewport_size(size)  # type: ignore[arg-type]
+                    page.set_viewport_size(size)
                     take(page, Path(directory or "") / f"{name}-{scheme}-{width}.png", is_whole=True)
 
 

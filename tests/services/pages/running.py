@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -18,19 +17,10 @@ from honcho.environ import parse_procfile
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from services.shared.private_files import access_key
+from tests.browser import QUIET, WIDE, chromium
 from tests.cluster.harness import ROOT, free_ports
 from tests.patience import PATIENCE_S, block_until
 from tests.services.tools.test_demo import free_base_port
-
-NO_CHROMIUM = "Chromium is not installed. On Debian: apt install chromium. Or name its program in the variable CHROMIUM"
-WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 360, "height": 740}
-# Otherwise Chromium keeps calling its maker's servers.
-_QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
-
-
-def chromium() -> str | None:
-    """Return the path of Chromium, or None if there is none."""
-    return os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
 
 
 @dataclass(frozen=True)
@@ -40,6 +30,8 @@ class Running:
     url: str
     email: str
     password: str
+    console_url: str
+    admin_key: str
     browser: Browser
 
     def window(self, **options: Any) -> Page:
@@ -65,13 +57,15 @@ def running(path: Path) -> Iterator[Running]:
         block_until(lambda: process.poll() is not None or "Open the shop" in output.read_text())
         said = output.read_text()
         found = re.search(r"sign in as (\S+) with the password (\S+)\n\nOpen the shop.* (\S+)\n\Z", said)
+        console = re.search(r"(http\S+) +sign in with the line in", said)
         assert found is not None, said
+        assert console is not None, said
         expect.set_options(timeout=PATIENCE_S * 1000)
         with (
             sync_playwright() as playwright,
-            playwright.chromium.launch(executable_path=chromium(), args=_QUIET) as one,
+            playwright.chromium.launch(executable_path=chromium(), args=QUIET) as one,
         ):
-            yield Running(found[3], found[1], found[2], one)
+            yield Running(found[3], found[1], found[2], console[1], (path / "data/access/admin").read_text(), one)
     finally:
         process.send_signal(signal.SIGINT)
         process.wait(PATIENCE_S)
@@ -80,18 +74,19 @@ def running(path: Path) -> Iterator[Running]:
 def _procfile(path: Path) -> str:
     """Return the Procfile with free ports. Each process is told the addresses that it has as defaults otherwise."""
     base = free_base_port()
-    ports = dict(zip(map(str, range(8000, 8007)), free_ports(7), strict=True)) | {"7411": base}
+    ports = dict(zip(map(str, (*range(8000, 8007), 7400)), free_ports(8), strict=True)) | {"7411": base}
     nodes = ",".join(f"127.0.0.1:{base + 10 + node}" for node in range(3))
     services = "--users-url http://127.0.0.1:8001 --orders-url http://127.0.0.1:8002"
     more = {
         "orders": "--users-url http://127.0.0.1:8001",
         "pages": services,
+        "console": f"--endpoints {nodes}",
         "demo": f"{services} --psp-url http://127.0.0.1:8003",
     }
     lines = []
     for name, command in parse_procfile((ROOT / "Procfile").read_text()).processes.items():
         command = f"SANDBOX_PSP_URL=http://127.0.0.1:8003 {command} {more.get(name, '')}"
-        command = re.sub(r"\b(800[0-6]|7411)\b", lambda port: str(ports[port[0]]), command)
+        command = re.sub(r"\b(800[0-6]|7400|7411)\b", lambda port: str(ports[port[0]]), command)
         command = command.replace("--restart-after 5", "--restart-after 2")
         if name in ("users", "orders", "worker", "pages"):
             access_key(path / "data" / "access", name)

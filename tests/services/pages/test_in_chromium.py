@@ -9,9 +9,10 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Response, expect
 
+from tests.browser import NARROW, NO_CHROMIUM, WIDE, chromium
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
-from tests.services.pages.running import NARROW, NO_CHROMIUM, WIDE, Running, chromium, running
+from tests.services.pages.running import Running, running
 
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
@@ -88,7 +89,7 @@ def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Runnin
         expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
         assert page.locator("#sale-state").inner_text() == "The sale is over: 500 sold, 0 left, 0 oversold."
         expect(page.locator("#health")).to_contain_text("All nodes are up")
-        if left_after_the_kill and int(page.locator("#term").inner_text()) > term:
+        if left_after_the_kill and int(page.locator(".leader .term").inner_text()) > term:
             return
     pytest.fail("the leader never died during a sale")
 
@@ -143,7 +144,7 @@ def faults_of(page: Page) -> Iterator[str]:
     again = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
     for scheme, size, rules, axe in (("dark", NARROW, again, Axe()), ("light", WIDE, {}, _LOADED_AXE)):
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
-        page.set_viewport_size(size)  # type: ignore[arg-type]
+        page.set_viewport_size(size)
         if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
             yield f"it is wider than {size['width']} pixels"
         for found in axe.run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]:

@@ -90,7 +90,7 @@ async def test_without_users_customers_order_and_staff_ship(
     await staff.open(f"/staff{customer.url.path}")
     assert (NO_ACCOUNTS in staff.text(), "erased" in staff.text()) == (True, False)
     await staff.submit("ship", {"carrier": "Post", "tracking": "1"})
-    assert (await staff.open("/staff")).status == (await staff.open("/cluster")).status == 200
+    assert (await staff.open("/staff")).status == 200
 
     let_pass(monkeypatch, 700)  # the tokens have ended
     assert "A cup" in (await customer.open("/")).text()
@@ -146,14 +146,8 @@ async def test_only_some_visits_wait_for_a_service_that_hangs(
     assert (await guests[2].open("/")).status == 200
 
 
-async def test_each_cluster_is_shown_and_the_pages_need_none(pages: Pages) -> None:
-    nowhere = "kvstore://127.0.0.1:1"
-    await pages.serve(users_endpoints=nowhere)
-    staff = await (await pages.staff()).open("/cluster")
-    await staff.waits_for("All nodes are up", "#health")
-    await staff.open(str(staff.page.select("#clusters a")[1]["href"]))
-    assert "No node answers" in staff.text("#health")
-    async with kvstore.connect(nowhere) as dead:
+async def test_the_pages_need_no_cluster(pages: Pages) -> None:
+    async with kvstore.connect("127.0.0.1:1") as dead:
         await pages.serve(store=dead)
         guest = await pages.guest()
         assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200

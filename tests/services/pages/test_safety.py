@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestServer
 from yarl import URL
 
 from services.pages import visit
-from services.pages.cluster.controls import Sale
+from services.pages.demo.controls import Node, Sale
 from services.shared.web.tokens import Role
 from services.users.service import rotate_keys
 from tests.patience import PATIENCE_S
@@ -69,12 +69,13 @@ async def test_a_hostile_order_service_cannot_send_a_script_as_a_picture(pages: 
 
 async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> None:
     order = await pages.paid.placed()
+    await pages.serve(console_url="https://console.example")
     visitors = [await pages.guest(), await pages.customer(), await pages.staff(), await pages.staff(Role.ADMIN)]
     for path, expected in {
         f"/orders/{order['id']}": [303, 404, 200, 200],
         f"/staff/orders/{order['id']}": [303, 403, 200, 200],
         "/staff/audit": [303, 403, 403, 200],
-        "/cluster": [303, 403, 200, 200],
+        "/demo": [404, 404, 404, 404],
     }.items():
         for visitor, status in zip(visitors, expected, strict=True):
             for accept in ("text/html", "text/event-stream"):
@@ -82,14 +83,15 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
                 async with visitor.session.get(url, allow_redirects=False, headers={"Accept": accept}) as answer:
                     assert answer.status == status, (path, accept)
     _, customer, staff, _ = visitors
-    assert not (await customer.open("/")).page.select("a[href^='/staff'], a[href^='/cluster']")
-    assert (await staff.open("/cluster")).forms() == set()
-    forged = {**staff.fields("sign-out"), "do": "kill", "node": "n1"}
-    assert (await staff.request("POST", staff.url, data=forged)).status == 400
+    assert not (await customer.open("/")).page.select("a[href^='/staff'], a[href*=console]")
+    assert (await staff.open("/")).page.select("a[href='https://console.example']")
 
 
 async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(pages: Pages) -> None:
     class NoSale:
+        async def nodes(self) -> list[Node]:
+            return []
+
         async def sale(self) -> Sale | None:
             return None
 
@@ -98,8 +100,8 @@ async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(
 
     await pages.serve(lambda store: NoSale())
     guest = await pages.guest()
-    assert "sale" in (await guest.open("/cluster")).forms()
-    assert (await guest.open("/cluster", Host="rebound.example.com:8000")).status == 421
+    assert "sale" in (await guest.open("/demo")).forms()
+    assert (await guest.open("/demo", Host="rebound.example.com:8000")).status == 421
 
 
 async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,9 +136,8 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
         "/staff/products",
         "/staff/customers",
         "/staff/audit",
-        "/cluster",
     ]
-    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "of", "about", "lang"]
+    names = ["q", "category", "starting_after", "day", "from", "state", "user_id", "email", "about", "lang"]
     for value in ("%00", "%ff%fe", "9999-12-31", "x" * 600, "%0d%0aX:y", "%5Cx"):
         for path in paths:
             url = URL(f"{pages.server.make_url(path)}?{'&'.join(f'{name}={value}' for name in names)}", encoded=True)

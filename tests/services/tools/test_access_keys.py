@@ -101,4 +101,4 @@ async def test_the_cluster_of_one_service_has_no_key_of_the_other(tmp_path: Path
         arguments = ["--service", "users", "--endpoints", f"kvstore://ops:{SECRET}@{cluster.address}"]
         result = await asyncio.to_thread(CliRunner().invoke, access, arguments)
         assert result.exit_code == 0, result.output
-        assert {key.name for key in await ops.access_list()} == {"ops", "users", "pages", "audit", "backup"}
+        assert {key.name for key in await ops.access_list()} == {"ops", "users", "audit", "backup"}

@@ -19,7 +19,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, _runs_kvstore
+from services.pages.demo.local_cluster import DemoFailed, LocalCluster, _runs_kvstore
 from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY

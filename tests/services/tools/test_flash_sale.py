@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 import kvstore
-from services.pages.cluster.controls import ControlRefused, Controls, Sale
-from services.pages.cluster.demo_controls import DemoControls
-from services.pages.cluster.local_cluster import DevCluster, DevNode
+from services.pages.demo.controls import ControlRefused, Controls, Sale
+from services.pages.demo.demo_controls import DemoControls
+from services.pages.demo.local_cluster import DevCluster, DevNode
 from services.tools.demo.flash_sale import FlashSale, SaleOptions, checked
 from tests.cluster.harness import ClusterProcesses, until
 from tests.patience import PATIENCE_S

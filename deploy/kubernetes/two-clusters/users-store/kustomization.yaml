@@ -23,4 +23,4 @@ patches:
               - {name: certs, secret: {secretName: users-kvstore-certs}}
   - target: {kind: NetworkPolicy}
     patch: |
-      - {op: replace, path: /spec/ingress/1/from/0/podSelector/matchExpressions/0/values, value: [users, pages]}
+      - {op: replace, path: /spec/ingress/1/from/0/podSelector/matchExpressions/0/values, value: [users]}

@@ -1,4 +1,4 @@
-"""The buttons of the page `/cluster` in the shop of `make run`: kill a node, and start a flash sale.
+"""The buttons of the page `/demo` in the shop of `make run`: kill a node, and start a flash sale.
 
 The sale runs in a child process, `python -m services flash-sale`. So its buyers do not slow the pages down, and only
 the child reads the access key of the user service. Its standard input is a pipe, so it also ends if this process is
@@ -19,8 +19,8 @@ import msgspec
 from msgspec.structs import replace
 
 import kvstore
-from services.pages.cluster.controls import ControlRefused, Sale
-from services.pages.cluster.local_cluster import DemoFailed, LocalCluster, dev_store
+from services.pages.demo.controls import ControlRefused, Node, Sale
+from services.pages.demo.local_cluster import DemoFailed, LocalCluster, dev_store
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
 
@@ -41,6 +41,18 @@ class DemoControls:
         self._killing = asyncio.Lock()
         self._sale: Sale | None = None
         self._selling: asyncio.Task[None] | None = None
+
+    async def nodes(self) -> list[Node]:
+        """Return the nodes that can be killed. There are none if the cluster has not started."""
+        try:
+            cluster = self._cluster.read()
+        except DemoFailed:
+            return []
+        working = {
+            name: Node(name, "leader" if status.role == "leader" else "follower", status.term)
+            for name, status in (await self._cluster.working(cluster)).items()
+        }
+        return [working.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
 
     async def kill(self, name: str) -> None:
         """Kill the process of a node with SIGKILL. Raises `ControlRefused`."""

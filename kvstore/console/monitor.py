@@ -5,7 +5,7 @@
     view = await monitor.view()
 
 Twice a second the monitor takes a *sample*: it asks each node for its status, and times one read and one write. All
-viewers share these requests. If nobody has looked for `VIEWED_WITHIN_S`, it sends none.
+tabs of a visitor share these requests. If nobody has looked for `VIEWED_WITHIN_S`, it sends none.
 
 The write renews a lease that does not exist. The store finds that out only when it applies the request. So the request
 takes the whole way of a write: to the leader, and onto the disks of a majority. But it makes no record and no revision,
@@ -17,23 +17,27 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
+from itertools import pairwise
 from typing import Final, Literal
 
 from msgspec import Struct
 
-import kvstore
-from services.pages.cluster.probes import Probe
-from services.shared.web.app import READY_KEY
+from kvstore.client.client import Client
+from kvstore.client.members import member_status, probe_quorum
+from kvstore.console.probes import Probe
+from kvstore.protocol import defaults
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import LEASE_ID_MAX, Member, NodeStatus
 
 SAMPLE_EVERY_S: Final = 0.5  # an election takes about a second, so it shows in the plots
-SAMPLES_FOR_S: Final = 60.0  # long enough for a flash sale
+SAMPLES_FOR_S: Final = 60.0  # for longer times, there are the metrics of the nodes
 VIEWED_WITHIN_S: Final = 180.0  # somebody who comes back from another page finds the plots without a gap
 VIEW_WITHIN_S: Final = 1.5  # above `_STATUS_TIMEOUT_S` and `_ANSWERS_WITHIN_S` together, which a first sample may take
 _FRESH_S: Final = 2 * SAMPLE_EVERY_S  # one sample may be late
 _ANSWERS_WITHIN_S: Final = 0.3  # a later answer counts for the next sample
 _STATUS_TIMEOUT_S: Final = 0.7  # a busy node answers sooner. A dead one is down in the second sample after its death
-_PROBE_TIMEOUT_S: Final = 5.0  # as long as the services wait. So the plots show how long an election held them up
-_NO_LEASE: Final = 2**63 - 1  # the highest id of a lease. The store counts its own ids up from 1
+_PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # as long as programs wait. So the plots show how long they were held up
+_NO_LEASE: Final = LEASE_ID_MAX  # the store counts its own ids up from 1
 
 Role = Literal["leader", "follower", "candidate", "learner", "down"]
 # A node has another role if its disk has failed, or if it was removed. Then it counts as down.
@@ -41,21 +45,25 @@ _WORKING: Final[dict[str, Role]] = {role: role for role in ("leader", "follower"
 
 
 class NodeView(Struct, frozen=True):
-    """A member of the cluster. If it is down, `term`, `applied_index` and `version` are those that it told last.
+    """A member of the cluster. If it is down, `told` is the status that it told last, if any.
 
     - `lag`: the number of committed entries that the node is not known to have. 0 if there is no leader.
     - `down_for_s`: the time since the monitor last saw it working, or since the monitor first asked it.
+    - `problem`: why it is down or behind, in words. May be empty.
+    - `answers`: it has answered the last request. So does a node whose disk has failed, though it counts as down.
     """
 
-    name: str
-    address: str
+    member: Member
     role: Role
-    is_voter: bool
-    term: int
-    applied_index: int
+    told: NodeStatus | None
     lag: int
     down_for_s: float
-    version: str
+    problem: str
+    answers: bool
+
+    @property
+    def name(self) -> str:
+        return self.member.name
 
 
 class Sample(Struct, frozen=True):
@@ -73,10 +81,20 @@ class Sample(Struct, frozen=True):
     leader: str
 
 
+class Election(Struct, frozen=True):
+    """The leader `old` was last seen at `lost_s`, in seconds since 1970. `new` was first seen `within_s` later."""
+
+    lost_s: float
+    old: str
+    new: str
+    within_s: float
+
+
 class ClusterView(Struct, frozen=True):
     """The cluster at the newest sample. `samples` has the oldest first.
 
     If no node answers, `error` is the code of the store's error. The other fields then have what was known before.
+    If one node refuses the access key, `error` is `unauthenticated`.
     `stored_bytes` is the size of all records, with the history that is kept.
     """
 
@@ -90,11 +108,17 @@ class ClusterView(Struct, frozen=True):
     samples: list[Sample] = []
     error: str = ""
 
+    @property
+    def elections(self) -> list[Election]:
+        """The changes of the leader that the samples show, the oldest first."""
+        led = pairwise(sample for sample in self.samples if sample.leader)
+        return [Election(a.at_s, a.leader, b.leader, b.at_s - a.at_s) for a, b in led if a.leader != b.leader]
+
 
 class Monitor:
-    """Takes samples while somebody looks. One for each cluster, per process."""
+    """Takes samples while somebody looks. Each session has one."""
 
-    def __init__(self, store: kvstore.Client) -> None:
+    def __init__(self, store: Client) -> None:
         self._store = store
         self._view = ClusterView(error="timeout")
         self._sampled_s = self._viewed_s = float("-inf")
@@ -137,45 +161,48 @@ class Monitor:
 class _Node:
     """A member, and what it has told."""
 
-    def __init__(self, store: kvstore.Client, member: kvstore.Member) -> None:
+    def __init__(self, store: Client, member: Member) -> None:
         self.member = member
-        self.probe = Probe(lambda: store.status(self.member.client_address, timeout=_STATUS_TIMEOUT_S))
+        self.probe = Probe(lambda: member_status(store, self.member, timeout=_STATUS_TIMEOUT_S))
         self._worked_s = time.monotonic()
 
     @property
-    def status(self) -> kvstore.NodeStatus | None:
-        """The node's status. None if its last request failed, or if another node has answered at its address."""
-        told = self.probe.answer
-        return told if told is not None and not self.probe.error and told.name == self.member.name else None
+    def status(self) -> NodeStatus | None:
+        """The node's status. None if its last request failed."""
+        return None if self.probe.error else self.probe.answer
 
-    def view(self, leader: kvstore.NodeStatus | None) -> NodeView:
+    def view(self, leader: NodeStatus | None) -> NodeView:
         member, status, told = self.member, self.status, self.probe.answer
         role = _WORKING.get(status.role, "down") if status is not None else "down"
         if role == "leader" and status is not leader:  # there is a newer term. A dead leader does not say so itself
             role = "down" if self.probe.is_waiting else "follower"
         if role != "down":
             self._worked_s = self.probe.answered_s
-        term, applied, version = (told.term, told.applied_index, told.version) if told is not None else (0, 0, "")
+        applied = told.applied_index if told is not None else 0
         lag = 0
         if leader is not None and leader.name != member.name:
             # The leader's own numbers are of one moment. But a new leader does not know what a dead node has.
             held = max([applied, *(peer.match_index for peer in leader.peers if peer.name == member.name)])
             lag = max(0, leader.commit_index - held)
         down_for_s = round(time.monotonic() - self._worked_s, 1) if role == "down" else 0.0
-        return NodeView(member.name, member.client_address, role, member.voter, term, applied, lag, down_for_s, version)
+        if status is not None:
+            problem = status.storage_error or status.behind
+        else:  # the message of a timeout lists all nodes that the client has tried
+            problem = "It does not answer." if self.probe.error in ("", "timeout") else self.probe.message
+        return NodeView(member, role, told, lag, down_for_s, problem, status is not None)
 
 
 class _Sampler:
     """Takes the samples from the moment when somebody looks until nobody does. Its requests are tasks of `group`."""
 
-    def __init__(self, store: kvstore.Client, group: asyncio.TaskGroup) -> None:
+    def __init__(self, store: Client, group: asyncio.TaskGroup) -> None:
         self._store = store
         self._group = group
         self._any_node = Probe(lambda: store.status(timeout=_STATUS_TIMEOUT_S))
-        self._read = Probe(lambda: store.get(READY_KEY, timeout=_PROBE_TIMEOUT_S))
+        self._read = Probe(lambda: probe_quorum(store, timeout=_PROBE_TIMEOUT_S))
         self._write = Probe(self._write_nothing)
         self._nodes: dict[str, _Node] = {}
-        self._known: kvstore.NodeStatus | None = None  # the status that knows most
+        self._known: NodeStatus | None = None  # the status that knows most
         self._counted: tuple[float, int] | None = None  # a time, and the leader's revision then
         self._samples: deque[Sample] = deque(maxlen=round(SAMPLES_FOR_S / SAMPLE_EVERY_S))
 
@@ -200,6 +227,8 @@ class _Sampler:
         self._samples.append(Sample(time.time(), *statistics, name))
         samples, known = list(self._samples), self._known
         error = "" if statuses else self._any_node.error or "timeout"
+        if any(node.probe.error == "unauthenticated" for node in self._nodes.values()):
+            error = "unauthenticated"  # a node that is cut off still answers, because it does not know that yet
         if known is None:
             return ClusterView(samples=samples, error=error)
         return ClusterView(
@@ -214,7 +243,7 @@ class _Sampler:
             error=error,
         )
 
-    def _statuses(self) -> list[kvstore.NodeStatus]:
+    def _statuses(self) -> list[NodeStatus]:
         return [status for node in self._nodes.values() if (status := node.status) is not None]
 
     async def _find_members(self) -> None:
@@ -226,7 +255,7 @@ class _Sampler:
         if told is not None:
             self._learn(told)
 
-    def _learn(self, status: kvstore.NodeStatus) -> None:
+    def _learn(self, status: NodeStatus) -> None:
         """Take the members from a status."""
         if self._known is not None and self._known.cluster_id != status.cluster_id:  # as after a restore
             self._nodes, self._counted = {}, None
@@ -235,7 +264,7 @@ class _Sampler:
         for member in status.members:
             self._nodes[member.name].member = member
 
-    def _writes_per_s(self, leader: kvstore.NodeStatus | None) -> float | None:
+    def _writes_per_s(self, leader: NodeStatus | None) -> float | None:
         """Return the revisions in a second between the leader's newest answer and the one before."""
         node = self._nodes.get(leader.name) if leader is not None else None
         if leader is None or node is None:
@@ -248,10 +277,10 @@ class _Sampler:
     async def _write_nothing(self) -> None:
         try:
             await self._store.keep_lease(_NO_LEASE, timeout=_PROBE_TIMEOUT_S)
-        except kvstore.Refused as refused:
+        except Refused as refused:
             if refused.code != "lease_not_found":
                 raise
 
 
-def _alarms(status: kvstore.NodeStatus) -> tuple[str, ...]:
+def _alarms(status: NodeStatus) -> tuple[str, ...]:
     return (*status.alarms, "storage_failed") if status.storage_error else status.alarms

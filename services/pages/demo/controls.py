@@ -1,4 +1,4 @@
-"""The buttons of the page `/cluster`: kill a node, and start a flash sale.
+"""The buttons of the page `/demo`: kill a node, and start a flash sale.
 
 This is only their interface. A real shop does not have them. `demo_controls.py` has those of `make run`.
 """
@@ -10,6 +10,7 @@ from typing import Literal, Protocol
 from msgspec import Struct
 
 RefusalCode = Literal["unknown_node", "node_down", "would_lose_quorum", "sale_running"]
+NodeRole = Literal["leader", "follower", "down"]
 SaleState = Literal["preparing", "selling", "paying", "checking", "done", "failed"]
 
 
@@ -19,6 +20,14 @@ class ControlRefused(Exception):
     def __init__(self, code: RefusalCode) -> None:
         super().__init__(code)
         self.code = code
+
+
+class Node(Struct, frozen=True):
+    """A node of the local cluster. `term` is the number of the newest election that it knows, or 0 if it is down."""
+
+    name: str
+    role: NodeRole
+    term: int = 0
 
 
 class Sale(Struct, frozen=True):
@@ -54,6 +63,9 @@ class Sale(Struct, frozen=True):
 
 
 class Controls(Protocol):
+    async def nodes(self) -> list[Node]:
+        """Return the nodes that can be killed. There are none if the cluster has not started."""
+
     async def kill(self, name: str) -> None:
         """Kill the process of a node. Raises `ControlRefused`: `unknown_node`, `node_down`, `would_lose_quorum`."""
 

@@ -1,4 +1,4 @@
-"""The monitor of the page `/cluster` tells what the nodes say, also if some or all of them are dead."""
+"""The monitor tells what the nodes say, also if some or all of them are dead."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from services.pages.cluster import monitor as monitoring
-from services.pages.cluster.monitor import ClusterView, Monitor
-from services.shared.web.app import READY_KEY
+from kvstore.console import monitor as monitoring
+from kvstore.console.monitor import ClusterView, Monitor
+from kvstore.console.pages import PAGES
 from tests.cluster.harness import ClusterProcesses
-from tests.kvstore.server.test_access import ALL, SECRET, served
+from tests.kvstore.console.visitor import console, one_node, visiting
+from tests.kvstore.server.test_access import ALL, SECRET
 from tests.patience import PATIENCE_S, until
-from tests.services.helpers.programs import as_program
 
 
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "SAMPLE_EVERY_S", 0.02)
+@pytest.fixture
+async def store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
+    async with one_node(tmp_path) as cluster, cluster.client() as client:
+        await client.get(b"any")
+        yield client
 
 
 @asynccontextmanager
@@ -43,7 +45,7 @@ async def seen(monitor: Monitor, condition: Callable[[ClusterView], object]) -> 
 
 async def test_the_probes_go_through_the_log_and_store_nothing(store: kvstore.Client) -> None:
     before = await store.status()
-    async with running(as_program(store, "pages")) as monitor:
+    async with running(store) as monitor:
         view = await seen(monitor, lambda view: sum(bool(one.write_ms and one.read_ms) for one in view.samples) >= 5)
         assert (view.leader, view.error, view.cluster_id) == (before.name, "", before.cluster_id)
         assert [(node.role, node.lag) for node in view.nodes] == [("leader", 0)]
@@ -56,25 +58,25 @@ async def test_the_probes_go_through_the_log_and_store_nothing(store: kvstore.Cl
 
 async def test_without_a_viewer_the_store_is_not_asked(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "VIEWED_WITHIN_S", 0.05)
-    async with running(as_program(store, "pages")) as monitor:
+    async with running(store) as monitor:
         for _ in range(2):
             await monitor.changed()
             await until(lambda: not monitor._looked.is_set())
 
 
-async def test_the_monitor_waits_for_its_access_key(tmp_path: Path) -> None:
+async def test_the_monitor_needs_an_access_key_but_no_right(tmp_path: Path) -> None:
     async with (
-        served(tmp_path, admin_key=ALL) as cluster,
+        one_node(tmp_path, admin_key=ALL) as cluster,
         cluster.client("ops") as ops,
         cluster.client("pages") as pages,
         running(pages) as monitor,
     ):
         assert not (await seen(monitor, lambda view: view.error == "unauthenticated")).nodes
-        await ops.access_add("pages", read=[READY_KEY], secret=SECRET)
-        await seen(monitor, lambda view: view.leader and not view.error)
+        await ops.access_add("pages", secret=SECRET)
+        await seen(monitor, lambda view: not view.error and view.samples[-1].write_ms and view.samples[-1].read_ms)
 
 
-async def test_a_hanging_leader_and_a_dead_cluster_are_shown(tmp_path: Path) -> None:
+async def test_a_hanging_leader_a_lost_majority_and_a_dead_cluster_are_shown(tmp_path: Path) -> None:
     async with ClusterProcesses(tmp_path) as cluster, cluster.client() as store, running(store) as monitor:
         first = await seen(monitor, lambda view: [node.role for node in view.nodes].count("follower") == 2)
         cluster.pause(first.leader)
@@ -89,7 +91,17 @@ async def test_a_hanging_leader_and_a_dead_cluster_are_shown(tmp_path: Path) -> 
         assert view.term > first.term
         assert any(one.write_ms is None for one in view.samples)
 
-        cluster.kill_all()
+        async with console(cluster.endpoints) as url, visiting(url) as visitor:
+            cluster.kill(first.leader)
+            await seen(monitor, lambda view: all(node.lag == 0 for node in view.nodes if node.answers))
+            cluster.kill(view.leader)
+            await (await visitor.sign_in("")).waits_for("An election needs 2 of the 3")
+            await visitor.waits_for("orders/order/1", "/keys")
+            for path in PAGES.keys() - {"/download"}:
+                assert "There is no leader" in (await visitor.open(f"{path}?key=a")).text(), path
+                assert visitor.answer.status == 200, path
+            cluster.kill_all()
+            assert (await visitor.waits_for("No node answers")).texts(".node.down h3") == ["n1", "n2", "n3"]
         view = await seen(monitor, lambda view: view.error and view.nodes)
         assert (view.leader, [node.role for node in view.nodes]) == ("", ["down"] * 3)
         assert all(node.down_for_s > 0 for node in view.nodes)

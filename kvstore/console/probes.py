@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
-import kvstore
+from kvstore.protocol.errors import KvError
 
 T = TypeVar("T")
 
@@ -23,8 +23,8 @@ class Probe(Generic[T]):
         """The newest answer. It stays if a later request fails."""
         self.answered_s = 0.0
         """When that answer came, by `time.monotonic`."""
-        self.error = ""
-        """The code of the error, if the last request failed."""
+        self.error = self.message = ""
+        """The code and the message of the error, if the last request failed."""
 
     @property
     def is_waiting(self) -> bool:
@@ -46,8 +46,8 @@ class Probe(Generic[T]):
         began_s = time.monotonic()
         try:
             self.answer = await self._ask()
-        except kvstore.KvError as error:
-            self.error = error.code
+        except KvError as error:
+            self.error, self.message = error.code, error.message
         else:
-            self.error, self.answered_s = "", time.monotonic()
+            self.error, self.message, self.answered_s = "", "", time.monotonic()
             self._longest_ms = max(self._longest_ms or 0.0, round((self.answered_s - began_s) * 1000, 2))

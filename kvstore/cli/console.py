@@ -1,0 +1,94 @@
+"""`kvstore console`: a cluster in the browser."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import AbstractAsyncContextManager
+
+import click
+
+from kvstore.cli.options import AbsolutePath, endpoints_option
+from kvstore.cli.text import say
+from kvstore.client.url import parse_cluster
+from kvstore.protocol import defaults
+from kvstore.protocol.addresses import is_loopback, split_address
+from kvstore.system.descriptors import raise_limit
+
+
+@click.command()
+@click.option(
+    "--listen", default=defaults.CONSOLE_ADDRESS, show_default=True, metavar="HOST:PORT", help="Where browsers connect."
+)
+@endpoints_option
+@click.option(
+    "--certificate",
+    type=AbsolutePath(exists=True, dir_okay=False),
+    help="PEM file: serve with TLS. `kvstore certs server` makes one.",
+)
+@click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
+@click.option(
+    "--allow-host",
+    "hosts",
+    multiple=True,
+    metavar="NAME",
+    help="A name under which browsers reach the console, besides localhost and IP addresses. May be repeated.",
+)
+@click.option(
+    "--share-certificate",
+    is_flag=True,
+    help="Visitors without an access key use the client certificate in --endpoints. RISK: every user of this machine "
+    "gets its rights.",
+)
+@click.option(
+    "--insecure", is_flag=True, help="Send the secrets of visitors to nodes on other machines, even without TLS."
+)
+def console(
+    listen: str,
+    endpoints: str,
+    certificate: str | None,
+    key: str | None,
+    hosts: tuple[str, ...],
+    share_certificate: bool,
+    insecure: bool,
+) -> None:
+    """Show the cluster in a browser.
+
+    \b
+      kvstore console
+      kvstore console --listen 0.0.0.0:7400 --certificate console.pem --allow-host ops.example
+
+    It shows nodes, alarms, events, records, sizes and slow requests, and changes none of them. Each visitor signs in
+    with an access key, and has exactly its rights. An access key in --endpoints is not used.
+    """
+    from kvstore.console.app import serving  # slow to import, and `kvstore --help` does not need it
+    from kvstore.console.sessions import Sessions
+
+    try:
+        cluster = parse_cluster(endpoints)
+        is_private = is_loopback(split_address(listen, port_min=0)[0]) and not hosts
+        sessions = Sessions(cluster, shares_certificate=share_certificate, insecure=insecure)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    if share_certificate and not (is_private and cluster.certificate):
+        raise click.UsageError(
+            "--share-certificate needs a certificate in --endpoints, a loopback address, and no --allow-host"
+        )
+    if key and not certificate:
+        raise click.UsageError("--key is the private key of --certificate: pass both")
+    if any(":" in host or "/" in host for host in hosts):
+        raise click.UsageError("--allow-host takes only a name, such as ops.example, without https:// and port")
+    raise_limit()
+    asyncio.run(_serve(serving(sessions, listen, hosts=hosts, certificate=certificate or "", key=key or "")))
+
+
+async def _serve(console: AbstractAsyncContextManager[str]) -> None:
+    ended = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+    async with console as url:
+        say(f"Open the console: {url}")
+        await ended.wait()
+
+
+COMMANDS = (console,)

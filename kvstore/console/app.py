@@ -1,0 +1,262 @@
+"""The console as a web application: its listener, the checks of each request, and signing in and out.
+
+Rules
+
+- A request must name this console in `Host`. Otherwise a stranger's site could give its own name our address (DNS
+  rebinding), and its scripts could read the pages.
+- A form must come from this console, by its `Origin`. Only signing in and out are forms: no page changes a record.
+- Pages load only the files in `static/`, cannot be framed, and are never cached.
+- As soon as a node refuses the access key of a session, the session ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qs
+
+import jinja2
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from kvstore.console import display
+from kvstore.console.pages import PAGES, Page, Visit
+from kvstore.console.sessions import Session, Sessions
+from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
+from kvstore.protocol.errors import KvError, Refused, StartupError
+from kvstore.system.https import accept_tls
+
+CONNECTIONS_MAX: Final = 384  # a browser opens up to six, and there are up to 64 sessions
+REQUESTS_OF_SESSION_MAX: Final = 8  # that run at once. So one visitor cannot fill the memory with pages of records
+_FORM_BYTES_MAX: Final = 4096  # a name and a secret have at most 320 characters
+_LINE_BYTES_MAX: Final = 64 * 1024  # an address may have two keys of 4 KiB, with up to 8 characters for a byte
+_SWEEP_S: Final = 60.0  # after this time at the latest, the secret of an expired session is dropped
+_SHUTDOWN_S: Final = 1.0  # no request changes anything, so none is worth a longer wait
+_HERE: Final = Path(__file__).parent
+_STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::([0-9]{1,5}))?")
+_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",  # with no-referrer, a browser would not tell the origin of our own forms
+    "Server": "kvstore",
+    "X-Content-Type-Options": "nosniff",
+}
+_NEEDS_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nWrite https:// before this address.\n"
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+_log = logging.getLogger("kvstore.console")
+# A malformed request gets its answer. In the log, it would repeat what was sent, which may have a token.
+_log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
+
+
+class _Console:
+    """`hosts` are further names of the console. With `has_guests`, a visitor may come without an access key."""
+
+    def __init__(self, sessions: Sessions, hosts: Collection[str], *, has_guests: bool, has_tls: bool) -> None:
+        self._sessions = sessions
+        self._hosts = {"localhost", *(host.lower() for host in hosts)}
+        self._has_guests = has_guests
+        self._has_tls = has_tls
+        self._templates = jinja2.Environment(
+            loader=jinja2.FileSystemLoader(_HERE / "templates"),
+            autoescape=True,
+            undefined=jinja2.StrictUndefined,
+            trim_blocks=True,
+            lstrip_blocks=True,
+            auto_reload=False,
+        )
+        self._templates.filters.update(display.FILTERS)
+        self._templates.globals.update(link=display.link, plot_of=display.plot_of)
+
+    def application(self) -> web.Application:
+        app = web.Application(middlewares=[self._check], client_max_size=_FORM_BYTES_MAX)
+        app.on_response_prepare.append(_add_headers)
+        app.router.add_get("/sign-in", self._show_sign_in)
+        app.router.add_post("/sign-in", self._sign_in)
+        app.router.add_post("/sign-out", self._sign_out)
+        for path, page in PAGES.items():
+            app.router.add_get(path, partial(self._show, page), allow_head=False)
+        for name, content_type in _STATIC.items():
+            app.router.add_get(f"/{name}", partial(_static, (_HERE / "static" / name).read_bytes(), content_type))
+        return app
+
+    @web.middleware
+    async def _check(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        host = request.headers.get("Host", "").lower()
+        named = _HOST.fullmatch(host)
+        if named is None or not self._is_own(named[1] or named[2]):
+            return web.Response(status=421, text="This is not a name of the console. If it is, pass --allow-host.\n")
+        origins = (f"https://{host}",) if self._has_tls else (f"https://{host}", f"http://{host}")
+        is_foreign = request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
+        is_link = request.headers.get("Sec-Fetch-Dest") == "document"
+        if (request.method == "POST" and request.headers.get("Origin") not in origins) or (is_foreign and not is_link):
+            return web.Response(status=403, text="This request does not come from a page of the console.\n")
+        return await handler(request)
+
+    def _is_own(self, host: str) -> bool:
+        try:
+            ipaddress.ip_address(host)  # rebinding needs a name
+        except ValueError:
+            return host in self._hosts
+        return True
+
+    async def _show(self, page: Page, request: web.Request) -> web.Response:
+        session = self._session(request)
+        if session is None:
+            return _redirect("/sign-in")
+        if session.requests >= REQUESTS_OF_SESSION_MAX:
+            return web.Response(status=429, text="Too many of your pages are loading. Try again in a moment.\n")
+        session.requests += 1
+        try:
+            visit = Visit(session.client, await session.monitor.view(), request.query)
+            if visit.cluster.error == "unauthenticated":
+                return self._end(session)
+            values, error = await page.answer(visit)
+        except Refused:
+            return self._end(session)
+        finally:
+            session.requests -= 1
+        if isinstance(values, web.Response):
+            return values
+        values |= {"session": session, "cluster": visit.cluster, "query": request.query, "path": request.path}
+        return self._render(page.template, error, **values)
+
+    def _end(self, session: Session) -> web.Response:
+        self._sessions.end(session)
+        return _redirect("/sign-in")
+
+    async def _show_sign_in(self, request: web.Request, error: KvError | None = None) -> web.Response:
+        has_ended = _cookie_name(request) in request.cookies and self._session(request) is None
+        return self._render("sign_in.html", error, session=None, has_guests=self._has_guests, has_ended=has_ended)
+
+    async def _sign_in(self, request: web.Request) -> web.Response:
+        form = parse_qs((await request.read()).decode(errors="replace"))
+        key = None if self._has_guests and "guest" in form else form.get("key", [""])[0]
+        try:
+            token = await self._sessions.sign_in(key, request.remote or "::")
+        except KvError as error:
+            return await self._show_sign_in(request, error)
+        self._sessions.end(self._session(request))
+        response = _redirect("/")
+        is_secure = request.headers["Origin"].startswith("https:")  # also behind a proxy that does the TLS
+        response.set_cookie(_cookie_name(request), token, httponly=True, samesite="Strict", secure=is_secure)
+        return response
+
+    async def _sign_out(self, request: web.Request) -> web.Response:
+        self._sessions.end(self._session(request))
+        response = _redirect("/sign-in")
+        response.del_cookie(_cookie_name(request))
+        return response
+
+    def _session(self, request: web.Request) -> Session | None:
+        return self._sessions.use(request.cookies.get(_cookie_name(request), ""))
+
+    def _render(self, template: str, error: KvError | None, **values: Any) -> web.Response:
+        page = self._templates.get_template(template).render(values, error=error)
+        body = page.encode(errors="replace")  # an address may have bytes that are not UTF-8
+        return web.Response(body=body, status=_status_of(error), content_type="text/html", charset="utf-8")
+
+
+def _status_of(error: KvError | None) -> int:
+    if error is None:
+        return 200
+    usual = 400 if isinstance(error, Refused) else 503
+    return {"unauthenticated": 403, "access_denied": 403, "overloaded": 429}.get(error.code, usual)
+
+
+def _cookie_name(request: web.Request) -> str:
+    """Return a name with the port in it. A browser has the same cookies for all ports, and so for two consoles."""
+    named = _HOST.fullmatch(request.host.lower())
+    assert named is not None, "`_check` has refused all others"
+    return f"kvstore-console-{named[3] or 'default'}"
+
+
+def _redirect(path: str) -> web.Response:
+    return web.Response(status=303, headers={"Location": path})
+
+
+async def _static(body: bytes, content_type: str, request: web.Request) -> web.Response:
+    return web.Response(body=body, content_type=content_type, charset="utf-8")
+
+
+async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(_HEADERS)
+
+
+@asynccontextmanager
+async def serving(
+    sessions: Sessions, listen: str, *, hosts: Collection[str] = (), certificate: str = "", key: str = ""
+) -> AsyncIterator[str]:
+    """Run the console within the `async with` block, which gets its URL. At the end, all sessions are closed.
+
+    `hosts` are names of the console, besides `localhost` and that in `listen`. Visitors without an access key are
+    admitted only if `listen` is a loopback address and there are no `hosts`: otherwise they may come from anywhere.
+
+    Raises `ValueError` if `listen` is not `host:port`, and `StartupError` if it or the certificate cannot be used.
+    """
+    host, port = split_address(listen, port_min=0)
+    if not certificate and not is_loopback(host):
+        raise StartupError(
+            f"{listen} can be reached from other machines: pass --certificate, so that nobody can read the secrets",
+            code="address_not_loopback",
+        )
+    console = _Console(sessions, (host, *hosts), has_guests=is_loopback(host) and not hosts, has_tls=bool(certificate))
+    runner = web.AppRunner(
+        console.application(),
+        access_log=None,
+        logger=_log,
+        handler_cancellation=True,
+        auto_decompress=False,
+        max_line_size=_LINE_BYTES_MAX,
+        max_field_size=_LINE_BYTES_MAX,  # `Referer` repeats an address, and `Cookie` has those of other ports
+        max_headers=32,  # a browser behind a proxy sends about 25
+        shutdown_timeout=_SHUTDOWN_S,
+    )
+    await runner.setup()
+    sweeping = asyncio.create_task(_sweep(sessions))
+    try:
+        assert runner.server is not None, "it is set up"
+        accept: Callable[[], asyncio.Protocol] = partial(_accept, runner.server)
+        if certificate:
+            accept = accept_tls(
+                accept, certificate=certificate, key=key, plain_answer=_NEEDS_TLS, handshakes_max=CONNECTIONS_MAX
+            )
+        try:
+            server = await asyncio.get_running_loop().create_server(accept, host, port)
+        except OSError as error:
+            raise cannot_listen(listen, error) from None
+        try:
+            yield f"http{'s' if certificate else ''}://{listen.rpartition(':')[0]}:{server.sockets[0].getsockname()[1]}"
+        finally:
+            server.close()
+    finally:
+        sweeping.cancel()
+        await runner.cleanup()
+        await sessions.close()
+
+
+def _accept(server: web.Server) -> asyncio.Protocol:
+    """Return the protocol for a new connection. At the limit, the oldest one makes room. So connections that stay
+    silent keep nobody out, and a browser simply connects again."""
+    for oldest in server.connections[: 1 - CONNECTIONS_MAX]:
+        if oldest.transport is not None:
+            oldest.transport.abort()
+    return server()
+
+
+async def _sweep(sessions: Sessions) -> None:
+    while True:
+        await asyncio.sleep(_SWEEP_S)
+        sessions.end_expired()

@@ -1,0 +1,148 @@
+"""The pages. Each asks the cluster, and returns the values for its template.
+
+If a page raises `KvError`, its template is shown without these values, and with the error. After `access_denied`, it
+gets the prefixes that the visitor may read instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from aiohttp import web
+
+from kvstore.client.arguments import Level
+from kvstore.client.client import Client
+from kvstore.console.monitor import ClusterView, NodeView
+from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.keys import KEY_BYTES_MAX, parse_key
+from kvstore.protocol.model import NodeReport, Record, key_after, prefix_end
+
+PAGE_RECORDS: Final = 50  # two screens
+ROWS_MAX: Final = 200  # of events and of slow requests, from all nodes together
+# A node counts the first number in a moment. The visitor can then ask for the next one.
+COUNTED_RECORDS: Final = (100_000, 1_000_000, 10_000_000)
+_REPORT_TIMEOUT_S: Final = 1.5  # a page is shown without a node that takes longer
+
+Values = dict[str, Any]
+
+
+class Visit(NamedTuple):
+    """One request: the client with the visitor's access key, the newest sample, and the parameters of the address."""
+
+    client: Client
+    cluster: ClusterView
+    query: Mapping[str, str]
+
+    @property
+    def level(self) -> Level:
+        """Without a leader, a single node is asked. So records can still be seen, though they may be old."""
+        return "linearizable" if self.cluster.leader else "local"
+
+    def key(self, parameter: str) -> bytes:
+        """Return the key in a parameter, or `b""` if there is none. Raises `Refused`."""
+        try:
+            key = parse_key(self.query.get(parameter, ""))
+        except ValueError as error:
+            raise Refused(str(error)) from None
+        if len(key) > KEY_BYTES_MAX:
+            raise Refused(f"a key has at most {KEY_BYTES_MAX} bytes", code="key_too_large")
+        return key
+
+
+class Page(NamedTuple):
+    template: str
+    load: Callable[[Visit], Awaitable[Values | web.Response]]
+
+    async def answer(self, visit: Visit) -> tuple[Values | web.Response, KvError | None]:
+        """Return what the page has loaded, or its error. Raises `Refused` if a node refuses the access key itself."""
+        try:
+            return await self.load(visit), None
+        except KvError as error:
+            if error.code == "unauthenticated":
+                raise
+            return {"readable": await _readable(visit)} if error.code == "access_denied" else {}, error
+
+
+async def _reports(visit: Visit) -> dict[str, NodeReport]:
+    """Return the reports of the nodes, by name. A node that does not answer, or is too old for it, is left out."""
+
+    async def ask(node: NodeView) -> NodeReport | None:
+        try:
+            return await visit.client.report(node.member.client_address, timeout=_REPORT_TIMEOUT_S)
+        except KvError as error:
+            if error.code == "unauthenticated":
+                raise
+            return None
+
+    # A node whose disk has failed counts as down, but it still tells why.
+    reports = await asyncio.gather(*(ask(node) for node in visit.cluster.nodes if node.answers))
+    return {report.name: report for report in reports if report is not None}
+
+
+async def _readable(visit: Visit) -> list[bytes]:
+    """Return the prefixes that the visitor may read, as far as the nodes tell them. Raises `Refused`."""
+    return sorted({prefix for report in (await _reports(visit)).values() for prefix in report.readable})
+
+
+async def _nodes(visit: Visit) -> Values:
+    return {"reports": await _reports(visit)}
+
+
+async def _events(visit: Visit) -> Values:
+    reports = await _reports(visit)
+    rows = [(name, event) for name, report in reports.items() for event in reversed(report.events)]
+    return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].at_ms)[:ROWS_MAX]}
+
+
+async def _slowest(visit: Visit) -> Values:
+    reports = await _reports(visit)
+    rows = [(name, request) for name, report in reports.items() for request in report.slowest]
+    return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].seconds)[:ROWS_MAX]}
+
+
+async def _keys(visit: Visit) -> Values:
+    prefix, after, is_reverse = visit.key("prefix"), visit.key("after"), "reverse" in visit.query
+    start, end = prefix, prefix_end(prefix)
+    if after and not after.startswith(prefix):
+        raise Refused("this page belongs to another prefix; go to the first page")
+    if after:
+        start, end = (start, after) if is_reverse else (key_after(after), end)
+    page = await visit.client.range(start, end, limit=PAGE_RECORDS, reverse=is_reverse, level=visit.level)
+    return {"prefix": prefix, "page": page, "is_reverse": is_reverse}
+
+
+async def _read(visit: Visit) -> Record | None:
+    return await visit.client.get(visit.key("key"), level=visit.level)
+
+
+async def _record(visit: Visit) -> Values:
+    return {"record": await _read(visit)}
+
+
+async def _download(visit: Visit) -> Values | web.Response:
+    record = await _read(visit)
+    if record is None:
+        return {"record": None}
+    headers = {"Content-Disposition": 'attachment; filename="value.bin"'}
+    return web.Response(body=record.value, content_type="application/octet-stream", headers=headers)
+
+
+async def _sizes(visit: Visit) -> Values:
+    prefix = visit.key("prefix")
+    counted = next((most for most in COUNTED_RECORDS if str(most) == visit.query.get("count")), COUNTED_RECORDS[0])
+    groups = await visit.client.sizes(prefix, records_max=counted, level=visit.level)
+    return {"prefix": prefix, "groups": groups, "more": next((most for most in COUNTED_RECORDS if most > counted), 0)}
+
+
+PAGES: Final = {
+    "/": Page("overview.html", _nodes),
+    "/members": Page("members.html", _nodes),
+    "/events": Page("events.html", _events),
+    "/slowest": Page("slowest.html", _slowest),
+    "/keys": Page("keys.html", _keys),
+    "/record": Page("record.html", _record),
+    "/download": Page("record.html", _download),
+    "/sizes": Page("sizes.html", _sizes),
+}

@@ -1,0 +1,30 @@
+// Keeps a page up to date: it loads the page again and again, and applies the differences.
+// So the focus, the scrolling and selected text stay. A hidden tab asks nothing.
+
+const EVERY_MS = 1000;
+const TIMEOUT_MS = 10000; // the console itself waits at most three seconds for the nodes
+
+function update(old, fresh) {
+  if (old.nodeName !== fresh.nodeName) return old.replaceWith(fresh);
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+    return;
+  }
+  for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  const olds = [...old.childNodes], freshes = [...fresh.childNodes];
+  freshes.forEach((child, at) => (olds[at] ? update(olds[at], child) : old.append(child)));
+  for (const child of olds.slice(freshes.length)) child.remove();
+}
+
+async function refresh() {
+  const answer = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (answer.redirected) return location.replace("/sign-in");
+  const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+  update(document.getElementById("content"), page.getElementById("content"));
+}
+
+for (;;) {
+  await new Promise((done) => setTimeout(done, EVERY_MS));
+  if (!document.hidden) document.getElementById("lost").hidden = await refresh().then(() => true, () => false);
+}

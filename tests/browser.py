@@ -1,0 +1,18 @@
+"""Chromium, for the tests of the console and of the shop's pages."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+from playwright.sync_api import ViewportSize
+
+NO_CHROMIUM = "Chromium is not installed. On Debian: apt install chromium. Or name its program in the variable CHROMIUM"
+WIDE, NARROW = ViewportSize(width=1280, height=860), ViewportSize(width=360, height=740)
+# Otherwise Chromium keeps calling its maker's servers.
+QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
+
+
+def chromium() -> str | None:
+    """Return the path of Chromium, or None if there is none."""
+    return os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")

@@ -1,0 +1,12 @@
+from __future__ import annotations
+
+import pytest
+
+from kvstore.console import monitor
+from kvstore.server import admission
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitor, "SAMPLE_EVERY_S", 0.02)
+    monkeypatch.setattr(admission, "REFUSED_AFTER_S", 0.0)

@@ -1,0 +1,137 @@
+"""The console holds secrets: who gets in, with which rights, and for how long."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvstore import Put, StartupError
+from kvstore.cli.main import run
+from kvstore.client.url import parse_cluster
+from kvstore.console import app, sessions
+from kvstore.console.app import serving
+from kvstore.console.pages import PAGES
+from kvstore.console.sessions import Sessions
+from tests.fakes.pki import Pki
+from tests.kvstore.console.visitor import ADMIN, console, one_node, visiting
+from tests.kvstore.server.test_access import ALL
+from tests.patience import PATIENCE_S
+
+
+async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path: Path) -> None:
+    async with (
+        one_node(tmp_path, admin_key=ALL) as cluster,
+        cluster.client("ops") as ops,
+        console(f"kvstore://{ADMIN}@{cluster.address}") as url,  # the console must not lend this key
+        visiting(url) as visitor,
+    ):
+        await ops.txn(success=[Put("order/1", "mine"), Put("user/1", "hush")])
+        secret = await ops.access_add("shop", read=["order/"])
+        for path in PAGES:
+            assert (await visitor.open(path)).answer.url.path == "/sign-in"
+        for wrong in ("", f"ops:{secret}", secret):
+            assert (await visitor.sign_in(wrong)).answer.status == 403
+            assert secret not in str(visitor.page)
+
+        await visitor.sign_in(f"shop:{secret}")
+        (cookie,) = visitor.session.cookie_jar
+        assert (cookie["httponly"], cookie["samesite"], secret in cookie.value) == (True, "Strict", False)
+        assert "mine" in (await visitor.open("/keys?prefix=order/")).text()
+        for path in ("/keys", "/keys?prefix=user/", "/record?key=user/1", "/download?key=user/1", "/sizes"):
+            assert ((await visitor.open(path)).answer.status, b"hush" in visitor.body) == (403, False)
+        await visitor.waits_for("Choose one of its prefixes. order/", "/keys")
+        await visitor.waits_for("only to an admin key", "/events")
+
+        await ops.access_change("shop", read=["user/"])
+        assert (await visitor.open("/keys?prefix=order/")).answer.status == 403
+        await ops.access_remove("shop")
+        assert b"hush" not in (await visitor.open("/record?key=user/1")).body
+        await visitor.waits_for("Your session has ended")
+
+        await visitor.sign_in(ADMIN)
+        (cookie,) = visitor.session.cookie_jar
+        await visitor.open("/sign-out", {})
+        assert not (await visitor.open("/", Cookie=f"{cookie.key}={cookie.value}")).is_signed_in
+
+
+async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:
+    async with one_node(tmp_path) as cluster, console(cluster.address) as url, visiting(url) as visitor:
+        assert (await visitor.sign_in("")).is_signed_in
+        assert "default-src 'none'" in visitor.answer.headers["Content-Security-Policy"]
+        for host in ("rebound.example", "localhost.example:7400", "127.0.0.1.example", "a@localhost", "[::1"):
+            assert (await visitor.open("/", Host=host)).answer.status == 421
+        for origin in ("https://example.com", "http://127.0.0.1:8000", "null", ""):
+            for path in ("/sign-in", "/sign-out"):
+                assert (await visitor.open(path, {"guest": "yes"}, Origin=origin)).answer.status == 403
+        embedded = {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "image"}
+        assert (await visitor.open("/sizes", None, **embedded)).answer.status == 403
+        assert (await visitor.open("/")).is_signed_in
+
+
+async def test_beyond_this_machine_it_needs_tls_and_a_key(tmp_path: Path, pki: Pki) -> None:
+    with pytest.raises(StartupError, match="address_not_loopback"):
+        async with serving(Sessions(parse_cluster("127.0.0.1:1")), "0.0.0.0:0"):
+            pass
+    async with (
+        one_node(tmp_path) as cluster,
+        cluster.client() as anybody,
+        console(cluster.address, hosts=["ops.example"], certificate=pki.files("proxy").certificate) as url,
+        visiting(url, pki.files().ca) as visitor,
+    ):
+        assert not (await visitor.sign_in("")).is_signed_in  # though the cluster would serve anybody
+        await visitor.sign_in(f"ops:{await anybody.access_add('ops', admin=True)}")
+        assert [cookie["secure"] for cookie in visitor.session.cookie_jar] == [True]
+
+
+async def test_the_certificate_of_the_console_is_shared_only_on_request(tmp_path: Path, pki: Pki) -> None:
+    own = pki.files("shop")
+    async with one_node(tmp_path, certificates=pki.files("n1")) as cluster:
+        endpoints = parse_cluster(cluster.address, ca=own.ca, certificate=own.certificate)
+        for is_shared in (False, True):
+            async with (
+                serving(Sessions(endpoints, shares_certificate=is_shared), "127.0.0.1:0") as url,
+                visiting(url) as visitor,
+            ):
+                assert (await visitor.sign_in("")).is_signed_in == is_shared
+                assert ("certificate_missing" in visitor.text()) != is_shared
+
+
+async def test_a_secret_does_not_travel_to_another_machine_without_tls() -> None:
+    async with console("192.0.2.1:7421") as url, visiting(url) as visitor:
+        assert "tls_required" in (await visitor.sign_in(ADMIN)).text()
+
+
+@pytest.mark.parametrize("options", [["--share-certificate"], ["--allow-host", "https://a"], ["--listen", "7400"]])
+def test_wrong_options_are_refused(options: list[str]) -> None:
+    assert run(["console", *options]) == 2
+
+
+async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SESSIONS_MAX", "ATTEMPTS_MAX"):
+        monkeypatch.setattr(sessions, name, 2)
+    monkeypatch.setattr(sessions, "SESSIONS_OF_KEY_MAX", 1)
+    async with (
+        one_node(tmp_path, admin_key=ALL) as cluster,
+        cluster.client("ops") as ops,
+        console(cluster.address) as url,
+        visiting(url) as admin,
+        visiting(url) as first,
+        visiting(url) as second,
+    ):
+        shop, third = [f"{name}:{await ops.access_add(name)}" for name in ("shop", "third")]
+        for visitor, key in ((admin, ADMIN), (first, shop), (second, shop)):
+            assert (await visitor.sign_in(key)).is_signed_in
+        assert [(await one.open("/")).is_signed_in for one in (admin, first, second)] == [True, False, True]
+        assert "2 visitors are signed in" in (await first.sign_in(third)).text()
+        assert [(await first.sign_in(f"ops:{'x' * 32}")).answer.status for _ in range(2)] == [403, 429]
+
+        monkeypatch.setattr(app, "CONNECTIONS_MAX", 4)
+        silent = [await asyncio.open_connection("127.0.0.1", admin.answer.url.port) for _ in range(12)]
+        assert await asyncio.wait_for(silent[0][0].read(), PATIENCE_S) == b""
+        for _, writer in silent:
+            writer.close()
+        assert (await admin.open("/")).is_signed_in
+        monkeypatch.setattr(sessions, "LIFE_S", 0.0)
+        assert not (await admin.open("/")).is_signed_in

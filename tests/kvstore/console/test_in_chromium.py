@@ -1,0 +1,67 @@
+"""The console in a real browser: each page, wide and narrow, light and dark."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from axe_playwright_python.async_playwright import Axe
+from playwright.async_api import async_playwright, expect
+
+from kvstore import Put
+from kvstore.console import monitor
+from tests.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.kvstore.console.visitor import console, one_node
+from tests.kvstore.server.test_access import ALL
+from tests.patience import PATIENCE_S
+
+pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
+
+
+async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitor, "SAMPLE_EVERY_S", 0.2)  # leaves the processor to the browser
+    expect.set_options(timeout=PATIENCE_S * 1000)
+    async with (
+        one_node(tmp_path, admin_key=ALL) as cluster,
+        cluster.client("ops") as ops,
+        console(cluster.address) as url,
+        async_playwright() as playwright,
+        await playwright.chromium.launch(executable_path=chromium(), args=QUIET) as browser,
+    ):
+        await ops.txn(success=[Put(("orders", 7), '{"note":"<img src=x onerror=alert(1)>"}'), Put("x" * 300, b"\xff")])
+        page = await browser.new_page(viewport=NARROW, color_scheme="dark")
+        page.set_default_timeout(PATIENCE_S * 1000)
+        faults: list[str] = []
+        page.on("pageerror", lambda error: faults.append(str(error)))
+        page.on("console", lambda said: faults.append(said.text) if said.type == "error" else None)
+
+        async def check(*, with_axe: bool = False) -> None:
+            await page.wait_for_load_state()
+            assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), page.url
+            if with_axe:
+                found = await Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+                assert [(one["id"], one["nodes"][0]["html"]) for one in found.response["violations"]] == []
+
+        await page.goto(url)
+        await page.get_by_label("Access key").fill(f"ada:{await ops.access_add('ada', admin=True)}")
+        await page.keyboard.press("Enter")
+        await expect(page.locator("#health")).to_contain_text("All nodes are up")
+        await check(with_axe=True)
+        for path in ("members", "events", "slowest", "sizes", "keys"):
+            await page.goto(f"{url}/{path}")
+            await check()
+        await page.set_viewport_size(WIDE)
+        await page.emulate_media(color_scheme="light")
+        await page.get_by_label("Prefix", exact=True).fill('("orders",)')
+        await page.keyboard.press("Enter")
+        await expect(page.locator("tbody th")).to_have_text(['("orders", 7)'])
+        await check(with_axe=True)
+        await page.get_by_role("link", name='("orders", 7)').click()
+        await expect(page.locator("#value")).to_contain_text('"note": "<img src=x')
+
+        await page.goto(url)
+        await ops.note_backup(1, age_s=3 * 3600 + 60)
+        await expect(page.locator("#backup")).to_have_text("3 h ago")
+        await ops.access_remove("ada")
+        await expect(page.locator("#ended")).to_be_visible()
+        assert faults == []

@@ -1,0 +1,58 @@
+"""The pages show any key and any value, and none of them becomes HTML."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvstore import Put, key_bytes, show_key
+from kvstore.console import pages
+from kvstore.console.display import SHOWN_BYTES_MAX, link, shown
+from tests.kvstore.console.visitor import console, one_node, visiting
+
+SCRIPT = "</pre>\"'><script>alert(1)</script>"
+KEYS = sorted(
+    map(key_bytes, [f"<script>:{SCRIPT}", "a +&#%\u202e", '("text",)', ("order", 7), b"\0\n", b"\xff" * 4096])
+)
+
+
+async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "PAGE_RECORDS", 1)
+    async with (
+        one_node(tmp_path) as cluster,
+        cluster.client() as kv,
+        console(cluster.address) as url,
+        visiting(url) as visitor,
+    ):
+        await kv.txn(success=[Put(key, SCRIPT) for key in KEYS])
+        await visitor.sign_in("")
+        for first, keys in (("/keys", KEYS), ("/keys?reverse=1", KEYS[::-1])):
+            await visitor.open(first)
+            for key in keys:
+                assert [one["href"] for one in visitor.page.select("tbody a")] == [link("/record", key=key)]
+                assert not visitor.page.select("script")
+                if key != keys[-1]:
+                    await visitor.follow("[rel=next]")
+            assert not visitor.page.select("[rel=next]")
+        for key in KEYS:
+            await visitor.open(link("/record", key=key))
+            assert (visitor.texts("#key, #value"), visitor.page.select("script")) == ([show_key(key), SCRIPT], [])
+        await visitor.follow("[href^='/download']")
+        assert (visitor.body, visitor.answer.content_type) == (SCRIPT.encode(), "application/octet-stream")
+
+        await visitor.open("/sizes")
+        assert {"<script>:", '("order",)'} <= set(visitor.texts("tbody th"))
+        for value in ("%00", "%ff", "(", "%22><script>", "x" * 5000, "(" + "9" * 5000 + ")"):
+            for path in ("/keys", "/record", "/sizes"):
+                await visitor.open(f"{path}?prefix={value}&key={value}&after={value}&count={value}")
+                assert (visitor.answer.status in (200, 400), visitor.page.select("script")) == (True, [])
+
+
+def test_a_value_is_shown_as_what_it_is_and_within_bounds() -> None:
+    assert shown(b'{"a":[1.10]}')[:2] == ("JSON", '{\n  "a": [\n    1.10\n  ]\n}')
+    assert shown("a\n\u202e\x1b".encode())[:2] == ("Text", "a\n\\u202e\\x1b")
+    assert shown(b"\xffa")[:2] == ("Bytes", f"0000  {'ff 61':47}  .a")
+    assert shown("€".encode() * 100_000).kind == "Text"  # though the cut goes through a character
+    for value in (b"[" * 500 + b"1," * 30_000 + b"1" + b"]" * 500, b"[" * 2000, b"x" * 2**20, b"\xff" * 2**20):
+        assert len(shown(value).text) <= SHOWN_BYTES_MAX

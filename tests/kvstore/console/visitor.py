@@ -1,0 +1,76 @@
+"""A console in this process, and a visitor who uses it over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from bs4 import BeautifulSoup
+
+from kvstore.client.url import parse_cluster
+from kvstore.console.app import serving
+from kvstore.console.sessions import Sessions
+from kvstore.protocol.model import Member
+from tests.cluster.harness import free_ports
+from tests.kvstore.server.test_access import ALL, SECRET, Served, served
+from tests.patience import PATIENCE_S
+
+ADMIN = f"{ALL.name}:{SECRET}"
+
+
+def one_node(path: Path, **changed: Any) -> AbstractAsyncContextManager[Served]:
+    """Run a cluster of one node, whose member has its address for clients."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    return served(path, members=(Member("n1", "127.0.0.1:7411", address, "", True),), client_listen=address, **changed)
+
+
+def console(endpoints: str, **options: Any) -> AbstractAsyncContextManager[str]:
+    return serving(Sessions(parse_cluster(endpoints)), "127.0.0.1:0", **options)
+
+
+class Visitor:
+    """`answer` and `page` are the last ones."""
+
+    def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
+        self.url, self.session = url, session
+
+    async def open(self, path: str, form: dict[str, str] | None = None, **headers: str) -> Visitor:
+        method, headers = ("GET", headers) if form is None else ("POST", {"Origin": self.url, **headers})
+        async with self.session.request(method, self.url + path, data=form, headers=headers) as self.answer:
+            self.body = await self.answer.read()
+        self.page = BeautifulSoup(self.body if self.answer.content_type == "text/html" else "", "html.parser")
+        return self
+
+    async def sign_in(self, key: str) -> Visitor:
+        return await self.open("/sign-in", {"key": key} if key else {"guest": "yes"})
+
+    async def follow(self, selector: str) -> Visitor:
+        return await self.open(str(self.page.select(selector)[0]["href"]))
+
+    async def waits_for(self, text: str, path: str = "/") -> Visitor:
+        async with asyncio.timeout(PATIENCE_S):
+            while text not in (await self.open(path)).text():
+                await asyncio.sleep(0.02)
+        return self
+
+    def texts(self, selector: str) -> list[str]:
+        return [one.get_text().strip() for one in self.page.select(selector)]
+
+    def text(self) -> str:
+        return " ".join(self.page.get_text().split())
+
+    @property
+    def is_signed_in(self) -> bool:
+        return bool(self.page.select("#who"))
+
+
+@asynccontextmanager
+async def visiting(url: str, ca: str = "") -> AsyncIterator[Visitor]:
+    connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=ca) if ca else False)
+    async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
+        yield Visitor(url, session)
