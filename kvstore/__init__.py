@@ -241,7 +241,7 @@ def connect(
     """Return a client of the cluster at `endpoints`. It connects at the first call, or when it is used as below.
 
         async with kvstore.connect("127.0.0.1:7421,127.0.0.1:7422") as kv:
-            await kv.put(b"user/1", b"Ada")
+            await kv.put(("user", 1), "Ada")
 
     - `endpoints`: one or more addresses `host:port`, with commas in between, or a URL `kvstore://host:port,host:port`.
       Without it, they come from the environment variable `KVSTORE_URL`, or `KVSTORE_ENDPOINTS`. One node that can be
@@ -293,7 +293,7 @@ def connect_sync(
     """Return a blocking client of the cluster at `endpoints`. All threads of the process can share it.
 
         kv = kvstore.connect_sync("127.0.0.1:7421,127.0.0.1:7422")
-        kv.put(b"user/1", b"Ada")
+        kv.put(("user", 1), "Ada")
         kv.close()
 
     The arguments and errors are those of `connect`.
