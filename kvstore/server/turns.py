@@ -213,6 +213,8 @@ class Turns:
 
     def _begin(self, turn: _Turn) -> None:
         """Begin a turn that waits for no other."""
+        if not self._is_open(turn):
+            return
         self.begun.add(turn)
         for key in turn.reads:
             readers = self._readers.setdefault(key, {})
@@ -223,12 +225,17 @@ class Turns:
         turn.timer.start(turn.hold_s, self._overdue, turn)
         self._batcher.after_earlier_writes(partial(_tell, turn, True))
 
+    def _is_open(self, turn: _Turn) -> bool:
+        """Return False if the turn has ended. Any answer to a client may close its connection, and end its turns."""
+        return self._turns.get(turn.name) is turn
+
     def _overdue(self, turn: _Turn) -> None:
         client = turn.name[:2]
         waiting = [other for other in self._turns.values() if other.name[:2] == client and other not in self.begun]
         self._end([turn, *waiting])
 
     def _end(self, turns: list[_Turn], outcome: KvError | bool = False) -> None:
+        turns = list(filter(self._is_open, turns))
         for turn in turns:  # first, so that none of them begins
             turn.place.stop_waiting()
             turn.timer.stop()
