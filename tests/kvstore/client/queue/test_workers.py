@@ -273,7 +273,7 @@ async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
         await becomes(lambda: len(held.begun) == 50, "the first jobs have begun")
         is_away = True
         for one in watches:
-            await one.close()
+            one._stream.close(kvstore.Unavailable("no node serves this watch", code="timeout"))
         await put(store, "kind", range(50, 100), due_ms=1)
         is_away = False
         await becomes(lambda: len(held.begun) >= 100, "all jobs have begun")
