@@ -28,6 +28,7 @@ from kvstore.protocol.model import (
     ListLeases,
     Put,
     Range,
+    ReadChanges,
     Relation,
     Target,
     Txn,
@@ -72,7 +73,7 @@ def may(key: AccessKey, request: Any) -> bool:
     if isinstance(request, (Add, Delete)):
         start, end = (request.key, None) if isinstance(request, Add) else (request.start, request.end)
         return all_of(key.write, start, end) and all_of(key.read, start, end) and not appends_in(start, end)
-    if isinstance(request, (ListLeases, ListAccess, Export)):
+    if isinstance(request, (ListLeases, ListAccess, Export, ReadChanges)):
         return all_of(key.read, b"", b"")
     return isinstance(request, GrantLease) and bool(key.write + key.append)
 
@@ -118,7 +119,7 @@ class Requests:
 
     def other(self) -> Any:
         start, end = self.range()
-        reads = (ListLeases(), ListAccess(), Export(), Digest(start, end or b"", 1, 1))
+        reads = (ListLeases(), ListAccess(), Export(), ReadChanges(), Digest(start, end or b"", 1, 1))
         return self._chance.choice([*reads, GrantLease(5000), Compact(1)])
 
 
@@ -137,7 +138,7 @@ def compare(seed: int, count: int) -> tuple[int, int]:
             judged += 1
             request = requests.operation() if chance.random() < 0.85 else requests.other()
             expected = may(key, request)
-            is_read = isinstance(request, (Range, ListLeases, ListAccess, Export, Digest))
+            is_read = isinstance(request, (Range, ListLeases, ListAccess, Export, ReadChanges, Digest))
             where = f"seed {seed}: {request} with {key}"
             if is_read:
                 refused = machine.refusal(request, ACTOR)
