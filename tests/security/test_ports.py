@@ -26,6 +26,7 @@ from kvstore.client.url import parse_cluster
 from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
+from kvstore.protocol.turns import TurnRequest
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.certificates import CertificateFiles, node_contexts
@@ -65,7 +66,7 @@ def cases(request: pytest.FixtureRequest) -> Cases:
 
 # --- clients ----------------------------------------------------------------------------------------------------------
 
-WRITES, READS, MESSAGES = map(msgspec.inspect.type_info, (model.Mutation, model.Read, messages.Message))
+WRITES, READS, MESSAGES = map(msgspec.inspect.type_info, (model.Mutation, model.Read | TurnRequest, messages.Message))
 LAST_ID: Final = 1_000_000
 
 
