@@ -53,7 +53,7 @@ from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
 from kvstore.client.pool import Route
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
-from kvstore.client.queue.typed import TypedQueue
+from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.refusals import refused_key
 from kvstore.client.session import WriteCall
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
@@ -512,16 +512,30 @@ class Client:
         """
         return Election(self, name)
 
+    @overload
+    def queue(
+        self, name: Key, kind: type[_T], *, attempts_max: int = ..., pause_min_s: float = ..., pause_max_s: float = ...
+    ) -> TypedQueue[_T]: ...
+    @overload
     def queue(
         self,
         name: Key,
-        type: type[_T],
+        kind: TypeForm[_T],
+        *,
+        attempts_max: int = ...,
+        pause_min_s: float = ...,
+        pause_max_s: float = ...,
+    ) -> TypedQueue[_T]: ...
+    def queue(
+        self,
+        name: Key,
+        kind: object,
         *,
         attempts_max: int = ATTEMPTS_MAX,
         pause_min_s: float = PAUSE_MIN_S,
         pause_max_s: float = PAUSE_MAX_S,
-    ) -> TypedQueue[_T]:
-        """Return the durable queue `name`, whose jobs are values of `type`. This sends nothing.
+    ) -> TypedQueue[Any]:
+        """Return the durable queue `name`, whose jobs are values of the type `kind`. This sends nothing.
 
             mails = kv.queue("mails", Mail)
             await mails.put(Mail("ada@example.com"), delay_s=60)
@@ -529,13 +543,13 @@ class Client:
 
         - `name`: its records are below the prefix `("mails",)`, or below `name` itself if that is a tuple or bytes.
           Keep no other records there, also no collection.
-        - `type`: a dataclass, a msgspec struct, or a type of JSON such as `int` or `dict`.
+        - `kind`: as for `collection`: a dataclass, a msgspec struct, or a type such as `int` or `dict`.
         - `attempts_max`: when this many attempts have failed, a job becomes a dead letter.
         - `pause_min_s`, `pause_max_s`: the pause after a failed attempt doubles from the first to the second.
 
         Only workers use the last three. With the defaults, they try a job for about two hours.
         """
-        return TypedQueue(self, name, type, attempts_max, pause_min_s, pause_max_s)
+        return TypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s))
 
     # --- reads --------------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,15 @@ from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.threads import HandlerThreads
-from kvstore.client.queue.typed import HANDLERS_AT_ONCE, DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
+from kvstore.client.queue.typed import (
+    HANDLERS_AT_ONCE,
+    DeadLetter,
+    JobCounts,
+    QueueInTransaction,
+    QueueLayout,
+    TypedJob,
+    TypedQueue,
+)
 from kvstore.client.queue.worker import LEASE_S
 from kvstore.client.transaction import Transaction
 from kvstore.client.turns import Attempts
@@ -519,17 +527,31 @@ class SyncClient:
 
     watch = _watching(Client.watch)
 
+    @overload
+    def queue(
+        self, name: Key, kind: type[T], *, attempts_max: int = ..., pause_min_s: float = ..., pause_max_s: float = ...
+    ) -> SyncTypedQueue[T]: ...
+    @overload
     def queue(
         self,
         name: Key,
-        type: type[T],
+        kind: TypeForm[T],
+        *,
+        attempts_max: int = ...,
+        pause_min_s: float = ...,
+        pause_max_s: float = ...,
+    ) -> SyncTypedQueue[T]: ...
+    def queue(
+        self,
+        name: Key,
+        kind: object,
         *,
         attempts_max: int = ATTEMPTS_MAX,
         pause_min_s: float = PAUSE_MIN_S,
         pause_max_s: float = PAUSE_MAX_S,
-    ) -> SyncTypedQueue[T]:
-        """Return the durable queue `name`, whose jobs are values of `type`. See `Client.queue`."""
-        return SyncTypedQueue(self, lambda store: TypedQueue(store, name, type, attempts_max, pause_min_s, pause_max_s))
+    ) -> SyncTypedQueue[Any]:
+        """Return the durable queue `name`, whose jobs are values of the type `kind`. See `Client.queue`."""
+        return SyncTypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s))
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
@@ -687,16 +709,13 @@ class SyncTransaction(_Part[Transaction]):
 class SyncTypedQueue(Generic[T]):
     """A blocking `TypedQueue`. Like its client, it can be kept in a module, and works after a fork."""
 
-    def __init__(self, kv: SyncClient, make: Callable[[Client], TypedQueue[T]]) -> None:
+    def __init__(self, kv: SyncClient, layout: QueueLayout[T]) -> None:
         self._kv = kv
-        self._make = make
-        self._queue = make(kv._thread().client)
+        self._layout = layout
 
     def _here(self) -> tuple[_Thread, TypedQueue[T]]:
         thread = self._kv._thread()
-        if self._queue._store is not thread.client:
-            self._queue = self._make(thread.client)
-        return thread, self._queue
+        return thread, TypedQueue(thread.client, self._layout)
 
     def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job that begins after `delay_s` seconds, and return its id. See `TypedQueue.put`."""
@@ -705,11 +724,11 @@ class SyncTypedQueue(Generic[T]):
 
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
         """Return the operation that adds a job, for `txn`. See `TypedQueue.put_op`."""
-        return self._queue.put_op(value, delay_s=delay_s)
+        return self._layout.new_job(value, delay_s)[1]
 
     def within(self, txn: SyncTransaction) -> QueueInTransaction[T]:
         """Return the queue as a part of a transaction: `mails.within(txn).put(Mail("ada@example.com"))`."""
-        return self._queue.within(txn)
+        return QueueInTransaction(self._layout, txn)
 
     def work(
         self,

@@ -176,6 +176,8 @@ class QueueChaos(Campaign[Options]):
             owed[record.parts] -= int(record.text)
         if wrong := [(account, cents) for account, cents in owed.items() if cents]:
             self.found("each account has the sum of its jobs", f"these lack cents: {wrong[:_SHOWN_MAX]}")
+        if marks := (await kv.range(prefix=kvstore.key_bytes((NAME,)) + b"begun/", count_only=True)).count:
+            self.found("no mark of a begun job is left", f"{marks:,} marks")
         if any(counts := await kv.queue(NAME, Payment).counts()):
             self.found("no job and no dead letter is left", str(counts))
 

@@ -15,10 +15,11 @@ from typing import Final
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transaction import Transaction
-from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
+from kvstore.protocol.model import Compare, Delete, Operation, Put, PutResult, Record, TxnResult, unchanged
 
 # Of the results that one worker has under way. The store applies them in about 0.2 s.
 _OPERATIONS_MAX: Final = 8192
+INTERRUPTED: Final = "interrupted"
 
 
 class Ending(StrEnum):
@@ -97,13 +98,14 @@ class JobRun:
     a job that cannot be read; no handler gets such a job.
     """
 
-    __slots__ = ("_fence", "_queue", "_store", "is_ended", "job", "key", "revision", "unread")
+    __slots__ = ("_fence", "_mark", "_queue", "_store", "is_ended", "job", "key", "revision", "unread")
 
     def __init__(self, store: Store | Results, queue: Queue, record: Record, fence: Compare) -> None:
         self._store = store
         self._queue = queue
         self.key = record.key
         self._fence = fence
+        self._mark: bytes | None = None
         self.revision = record.mod_revision
         self.is_ended = False
         self.unread: bytes | None = None
@@ -122,6 +124,26 @@ class JobRun:
         """
         return await self._end(compare, (Delete(self._queue.parked_key(self.job.kind, self.job.subject)), *success))
 
+    async def _count_interruption(self) -> None:
+        """Raise `Again` if another worker has begun this attempt, and has not ended it. Raises `JobLost`.
+
+        Otherwise a job that kills its worker would kill all workers for ever. A mark in the store tells that the
+        attempt has begun. It costs a write, so only two sorts of jobs get one: those that were there before this worker
+        took the partition, and those that were interrupted last time.
+        """
+        fence, job = self._fence, self.job
+        assert isinstance(fence.operand, int)
+        if self.revision > fence.operand and job.code != INTERRUPTED:
+            return
+        self._mark, token = self._queue.begun_key(job.kind, job.subject), b"%d" % fence.operand
+        marked = await self._store.txn((fence, unchanged(self.key, self.revision)), [Put(self._mark, token, prev=True)])
+        if not marked.succeeded:
+            raise JobLost(f"{job.kind} {job.subject}")
+        (result,) = marked.results
+        assert isinstance(result, PutResult)
+        if result.prev is not None and result.prev.value != token:
+            raise Again(INTERRUPTED)
+
     async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
         """Run `body` with `run_transaction`, whose commit also ends the job. Raises `JobLost`."""
         ours, is_first = (self._fence, unchanged(self.key, self.revision)), True
@@ -133,6 +155,8 @@ class JobRun:
             is_first = False
             txn._conditions += ours
             txn.delete(self.key)
+            if self._mark is not None:
+                txn.delete(self._mark)
             await body(txn)
 
         await store.run_transaction(with_the_end)
@@ -144,6 +168,8 @@ class JobRun:
         # A transaction must not both put and delete a key. `success` may put a new job with the key of this one.
         if not any(type(operation) is Put and operation.key == key for operation in success):
             success = (Delete(key), *success)
+        if self._mark is not None:
+            success = (Delete(self._mark), *success)
         if (await self._store.txn((*ours, *compare), success)).succeeded:
             self.is_ended = True
             return True

@@ -4,6 +4,7 @@
 |---|---|
 | `job/{partition, 2 digits}/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: it may begin at that time |
 | `parked/{kind}/{subject}` | `ParkedJob`: it has failed for good, and needs a person |
+| `begun/{kind}/{subject}` | a fencing token: this worker has begun the job. Only a `TypedQueue` writes it |
 | `worker/member/{lease}` | nothing: a worker runs. The record is under its lease |
 | `worker/owner/{partition}` | nothing: the worker with this record's lease does the jobs of the partition |
 
@@ -46,6 +47,7 @@ UNREADABLE: Final = "unreadable"
 POSITION: Final = re.compile(rb"([0-9]{16})/(([^/]+)/(.+))", re.DOTALL)
 """Its groups are the due time, the name, the kind and the subject."""
 _NOT_READABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_NO_VALUE: Final = msgspec.Raw(b"null")
 
 
 class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -67,7 +69,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     code: str = ""
     traceparent: str = ""
     once: bool = False
-    value: msgspec.Raw = msgspec.Raw()
+    value: msgspec.Raw = _NO_VALUE
 
     @property
     def due_since_ms(self) -> int:
@@ -218,6 +220,10 @@ class Queue:
     def parked_key(self, kind: str, subject: str) -> bytes:
         """Return the key that a job has while it is parked."""
         return self.parked_prefix + f"{kind}/{subject}".encode()
+
+    def begun_key(self, kind: str, subject: str) -> bytes:
+        """Return the key of the mark that tells that a worker has begun a job."""
+        return self.prefix + f"begun/{kind}/{subject}".encode()
 
     def _partition_of(self, subject: bytes) -> bytes:
         return self.partition_prefixes[zlib.crc32(subject) % len(self.partition_prefixes)]

@@ -20,8 +20,10 @@ from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.worker import LEASE_S, Worker
 from kvstore.client.transaction import Transaction
+from kvstore.client.values import Values
+from kvstore.protocol.errors import RecordMismatch
 from kvstore.protocol.keys import Key, key_bytes
-from kvstore.protocol.model import VALUE_BYTES_MAX, Put
+from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 
 T = TypeVar("T")
 
@@ -31,8 +33,6 @@ HANDLERS_AT_ONCE: Final = 16
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
 _DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
 _KIND: Final = "job"
-_MISMATCH: Final = "record_mismatch"
-_UNFIT: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +78,32 @@ class Writes(Protocol):
     def put(self, key: bytes, value: bytes) -> None: ...
 
 
+class QueueLayout(Generic[T]):
+    """The keys and values of a typed queue. It needs no client. The arguments are those of `Client.queue`."""
+
+    def __init__(self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float) -> None:
+        prefix = key_bytes((name,) if isinstance(name, str) else name, "name")
+        self.queue = Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
+        self._values: Values[T] = Values(kind)
+
+    def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
+        """Return the id and the write of a new job. Raises like `TypedQueue.put`."""
+        if not 0 <= delay_s <= _DELAY_MAX_S:
+            raise ValueError(f"delay_s must be seconds from now, from 0 to 100 years, not {delay_s}")
+        data = self._values.encode(self.queue.prefix, value)
+        if len(data) > _VALUE_BYTES_MAX:
+            raise ValueError(
+                f"this job takes {len(data)} bytes, and the limit is {_VALUE_BYTES_MAX}: store the data in records of "
+                "their own, and give the job their keys"
+            )
+        id, now = secrets.token_hex(16), self.queue.clock_ms()
+        return id, self.queue.write(Job(_KIND, id, now + math.ceil(delay_s * 1000), now, value=msgspec.Raw(data)))
+
+    def value_of(self, key: bytes, job: Job) -> T:
+        """Return the value of the job with this key. Raises `RecordMismatch`."""
+        return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
+
+
 class TypedQueue(Generic[T]):
     """A durable queue whose jobs are values of one type. `Client.queue` returns one.
 
@@ -93,57 +119,36 @@ class TypedQueue(Generic[T]):
     A job that is put in a transaction exists if and only if that transaction commits. No order of jobs is promised.
     """
 
-    def __init__(
-        self, store: Store, name: Key, type: type[T] | Any, attempts_max: int, pause_min_s: float, pause_max_s: float
-    ) -> None:
+    def __init__(self, store: Store, layout: QueueLayout[T]) -> None:
         self._store = store
-        self._queue = Queue(
-            key_bytes((name,) if isinstance(name, str) else name, "name"),
-            attempts_max=attempts_max,
-            pause_min_s=pause_min_s,
-            pause_max_s=pause_max_s,
-        )
-        self._decode: Callable[[bytes | msgspec.Raw], T] = msgspec.json.Decoder(type).decode
+        self._layout = layout
+        self._queue = layout.queue
 
     # --- putting jobs -------------------------------------------------------------------------------------------------
 
     async def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job that begins after `delay_s` seconds, and return its id.
 
-        Raises `TypeError` if the value does not fit the type of the queue. Raises `ValueError` if it takes more than
-        1,008 KiB as JSON, or if the delay is negative. After `OutcomeUnknown`, the job may exist: a second call may add
-        it a second time.
+        Raises `TypeError` if the value does not fit the type of the queue. Raises `ValueError` if JSON cannot hold
+        it, if it takes more than 1,008 KiB, or if the delay is negative. After `OutcomeUnknown`, the job may exist: a
+        second call may add it a second time.
         """
-        id, put = self._new(value, delay_s)
+        id, put = self._layout.new_job(value, delay_s)
         await self._store.put(put.key, put.value)
         return id
 
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
-        """Return the operation that adds a job, for `txn`. Call it once for each job. Otherwise like `put`.
+        """Return the operation that adds a job, for `txn`. The arguments and errors are those of `put`.
 
-        await kv.txn(success=[kvstore.Put("user/1", "Ada"), mails.put_op(Mail("ada@example.com"))])
+            await kv.txn(success=[kvstore.Put("user/1", "Ada"), mails.put_op(Mail("ada@example.com"))])
+
+        Each operation has an id of its own, so call this once for each job.
         """
-        return self._new(value, delay_s)[1]
+        return self._layout.new_job(value, delay_s)[1]
 
     def within(self, txn: Writes) -> QueueInTransaction[T]:
         """Return the queue as a part of a transaction: `mails.within(txn).put(Mail("ada@example.com"))`."""
-        return QueueInTransaction(self, txn)
-
-    def _new(self, value: T, delay_s: float) -> tuple[str, Put]:
-        if not 0 <= delay_s <= _DELAY_MAX_S:
-            raise ValueError(f"delay_s must be seconds from now, from 0 to 100 years, not {delay_s}")
-        data = msgspec.json.encode(value)
-        if len(data) > _VALUE_BYTES_MAX:
-            raise ValueError(
-                f"this job takes {len(data)} bytes, and the limit is {_VALUE_BYTES_MAX}: store the data in records of "
-                "their own, and give the job their keys"
-            )
-        try:
-            self._decode(data)
-        except _UNFIT as error:
-            raise TypeError(f"this value does not fit the type of the queue: {error}") from error
-        id, now = secrets.token_hex(16), self._queue.clock_ms()
-        return id, self._queue.write(Job(_KIND, id, now + math.ceil(delay_s * 1000), now, value=msgspec.Raw(data)))
+        return QueueInTransaction(self._layout, txn)
 
     # --- doing jobs ---------------------------------------------------------------------------------------------------
 
@@ -164,6 +169,9 @@ class TypedQueue(Generic[T]):
         attempt it becomes a dead letter. Raise `Again` to choose the pause, and `Park` to make a dead letter at once.
         A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
 
+        If workers die or stop during a job for the second time, that counts as a failed attempt, with the code
+        `interrupted`. So a job that kills its workers also ends as a dead letter.
+
         - `at_once`: at most this many handlers run at the same time. Each needs a time limit of its own.
         - `lease_s`: if this worker dies, its share of the jobs waits this long.
 
@@ -175,20 +183,19 @@ class TypedQueue(Generic[T]):
 
         async def handle(run: JobRun) -> None:
             async def body(txn: Transaction) -> None:
-                result = handler(txn, self._typed(run.job))  # decoded each time: the handler may change the value
+                try:  # each time, because the handler may change the value
+                    value = self._layout.value_of(run.key, run.job)
+                except RecordMismatch as mismatch:
+                    raise Park(mismatch.code, mismatch.message) from mismatch
+                result = handler(txn, TypedJob(run.job.subject, value, run.job.attempt))
                 if not inspect.isawaitable(result):
                     raise TypeError("the handler of an asyncio client: write `async def`, not `def`")
                 await result
 
+            await run._count_interruption()
             await run._end_in_transaction(self._store, body)
 
         await Worker(self._store, self._queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s).run()
-
-    def _typed(self, job: Job) -> TypedJob[T]:
-        try:
-            return TypedJob(job.subject, self._decode(job.value), job.attempt)
-        except _UNFIT as error:
-            raise Park(_MISMATCH, f"The job does not fit the type of the queue: {error}") from error
 
     # --- looking after the queue --------------------------------------------------------------------------------------
 
@@ -208,12 +215,12 @@ class TypedQueue(Generic[T]):
         """Yield the jobs that have failed for good, in the order of their ids. They stay until `retry` or `drop`."""
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
             parked = self._queue.read_parked(record)
-            data = bytes(parked.job.value)
+            job = parked.job
             try:
-                value = self._decode(data)
-            except _UNFIT:
+                value = self._layout.value_of(record.key, job)
+            except RecordMismatch:
                 value = None
-            yield DeadLetter(parked.job.subject, value, data, parked.code, parked.detail, parked.parked_ms)
+            yield DeadLetter(job.subject, value, bytes(job.value), parked.code, parked.detail, parked.parked_ms)
 
     async def retry(self, id: str) -> bool:
         """Give a dead letter back to the workers, with all its attempts. Return False if there is none with this id,
@@ -235,12 +242,12 @@ class TypedQueue(Generic[T]):
 class QueueInTransaction(Generic[T]):
     """A queue as a part of a transaction. `TypedQueue.within` returns one."""
 
-    def __init__(self, queue: TypedQueue[T], txn: Writes) -> None:
-        self._queue = queue
+    def __init__(self, layout: QueueLayout[T], txn: Writes) -> None:
+        self._layout = layout
         self._txn = txn
 
     def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job at the commit, and return its id. The delay counts from now. See `TypedQueue.put`."""
-        id, put = self._queue._new(value, delay_s)
+        id, put = self._layout.new_job(value, delay_s)
         self._txn.put(put.key, put.value)
         return id

@@ -124,6 +124,28 @@ async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client
     assert await text_of(store, "effects") == "1"
 
 
+async def test_a_job_that_ends_its_workers_becomes_a_dead_letter(store: kvstore.Client) -> None:
+    queue = store.queue(b"q/", str, attempts_max=2, pause_min_s=0)
+    begun: asyncio.Queue[int] = asyncio.Queue()
+
+    async def handler(txn: Transaction, job: TypedJob[str]) -> None:
+        if job.value == "deadly":
+            begun.put_nowait(job.attempt)
+            await asyncio.Event().wait()
+
+    await queue.put("harmless")
+    async with working(queue, handler):
+        await counts_become(queue, 0, 0, 0)
+    await queue.put("deadly")
+    for attempt in range(2):
+        async with working(queue, handler):
+            assert await asyncio.wait_for(begun.get(), PATIENCE_S) == attempt
+    async with working(queue, handler):
+        await counts_become(queue, 0, 0, 1)
+    assert [(letter.value, letter.code) async for letter in queue.dead_letters()] == [("deadly", "interrupted")]
+    assert (await store.range(prefix="q/", count_only=True)).count == 1, "no mark is left"
+
+
 async def test_bad_input_is_refused_before_anything_is_sent(store: kvstore.Client) -> None:
     texts: TypedQueue[Any] = store.queue("texts", str)
     for value in (1, object()):
