@@ -1,4 +1,4 @@
-# Three nodes, the shop, a payment provider that moves no money, and a proxy, on one machine:
+# Three nodes with backup and console, the shop, a payment provider that moves no money, and a proxy, on one machine:
 #
 #     docker compose --file deploy/container/compose.yaml up --build --detach
 #     curl --insecure https://orders.localhost:8443/v1/products
@@ -61,12 +61,13 @@ services:
         for node in n1 n2 n3; do
           test -e /certs/$$node.pem || kvstore certs node $$node --address $$node --certs /certs
         done
-        for name in admin users orders worker pages; do
+        for name in admin backup users orders worker pages; do
           test -e /certs/$$name.pem || kvstore certs client $$name --certs /certs
         done
         test -e /certs/proxy.pem || kvstore certs server proxy --certs /certs \
           --address localhost --address users.localhost --address orders.localhost
-        for name in n1 n2 n3 admin users orders worker pages proxy; do
+        test -e /certs/console.pem || kvstore certs server console --certs /certs --address localhost
+        for name in n1 n2 n3 admin backup console users orders worker pages proxy; do
           mkdir -p /certs/for/$$name
           cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
         done
@@ -117,6 +118,29 @@ services:
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/n3}}
       - n3:/data
+
+  # Saves every change in its volume. If BACKUP_RECIPIENT is a public key of age, the files are encrypted.
+  backup:
+    <<: *service
+    environment:
+      KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/backup.pem
+      RECIPIENT: ${BACKUP_RECIPIENT:-}
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/backup}}
+      - backup:/data
+    command:
+      - sh
+      - -c
+      - exec kvstore backup --follow /data/store --keep 7d $${RECIPIENT:+--recipient "$$RECIPIENT"}
+  # https://localhost:7400. Its certificate is only for browsers: each visitor signs in with their own access key.
+  console:
+    <<: *service
+    environment:
+      KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/console}}
+    ports: ["127.0.0.1:7400:7400"]
+    command: kvstore console --listen 0.0.0.0:7400 --certificate /certs/console.pem
 
   users:
     <<: *service
@@ -226,6 +250,7 @@ volumes:
   n1:
   n2:
   n3:
+  backup:
   users:
   orders:
   worker:

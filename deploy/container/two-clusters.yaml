@@ -25,10 +25,10 @@ services:
         for node in u1 u2 u3; do
           test -e /certs/$$node.pem || kvstore certs node $$node --address $$node --certs /certs
         done
-        for name in admin users; do
+        for name in admin backup users; do
           test -e /certs/$$name.pem || kvstore certs client $$name --certs /certs
         done
-        for name in u1 u2 u3 admin users; do
+        for name in u1 u2 u3 admin backup users; do
           mkdir -p /certs/for/$$name
           cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
         done
@@ -72,6 +72,14 @@ services:
     volumes:
       - {type: volume, source: users-certs, target: /certs, read_only: true, volume: {subpath: for/u3}}
       - u3:/data
+  users-backup:
+    <<: *after-certs
+    extends: {file: compose.yaml, service: backup}
+    environment:
+      KVSTORE_URL: kvstore://u1:7421,u2:7421,u3:7421?ca=/certs/ca.pem&certificate=/certs/backup.pem
+    volumes:
+      - {type: volume, source: users-certs, target: /certs, read_only: true, volume: {subpath: for/backup}}
+      - users-backup:/data
 
   users:
     <<: *after-certs
@@ -82,6 +90,7 @@ services:
 
 volumes:
   users-certs:
+  users-backup:
   u1:
   u2:
   u3:

@@ -27,9 +27,8 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The store has reached its quota, and takes no new records"
-      # Three quarters of the default quota. Change it if you start the nodes with another --quota.
       - alert: KvstoreQuotaSoon
-        expr: sum by (instance) (kvstore_size_bytes) > 12 * 2^30
+        expr: sum by (instance) (kvstore_size_bytes) > 0.75 * sum by (instance) (kvstore_quota_bytes > 0)
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -78,6 +77,66 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Others refuse {{ $labels.instance }} in {{ $value | humanizeDuration }}: renew its certificate"
+      - alert: KvstoreDiskSoonFull
+        expr: kvstore_disk_free_bytes < 0.2 * kvstore_disk_total_bytes
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Less than a fifth of the disk of {{ $labels.instance }} is free"
+      # A step of a compaction needs up to 512 MiB, and a new file of the log 64 MiB.
+      - alert: KvstoreDiskAlmostFull
+        expr: kvstore_disk_free_bytes < 2^30
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Less than 1 GiB of the disk of {{ $labels.instance }} is free"
+      # Three quarters of the limit in ../kubernetes. Change it if your machines have more or less.
+      - alert: KvstoreMemory
+        expr: kvstore_memory_bytes > 3 * 2^30
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} uses more than 3 GiB of memory"
+      - alert: KvstoreCompactionsLag
+        expr: avg_over_time(kvstore_rocksdb_writes_slowed[10m]) > 0.2
+        labels: {severity: ticket}
+        annotations:
+          summary: "RocksDB on {{ $labels.instance }} slows down writes: the disk or the processor is too slow"
+      - alert: KvstoreSnapshotsRepeat
+        expr: increase(kvstore_snapshots_installed_total[1h]) > 2.5
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} falls behind again and again, and needs snapshots"
+      # A node that is cut off has old news of backups. So the best news in a cluster counts.
+      - alert: KvstoreBackupFailed
+        expr: min by (cluster) (kvstore_alarm{alarm="backup_failed"}) == 1
+        labels: {severity: page}
+        annotations:
+          summary: "A backup of {{ $labels.cluster }} has failed, or has a gap. The console has the reason"
+      # The follower is dead, cut off or behind. After an hour, the cluster has forgotten changes that it lacks.
+      # If you make only single backups, delete this alert and the next one.
+      - alert: KvstoreBackupLate
+        expr: min by (cluster) (kvstore_backup_follower_age_seconds) > 120
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The follower of backups of {{ $labels.cluster }} is dead or behind: new changes are not saved"
+      # A new or restored cluster. The first base of a large store takes some time.
+      - alert: KvstoreBackupNotFollowed
+        expr: count by (cluster) (kvstore_revision) unless count by (cluster) (kvstore_backup_follower_age_seconds)
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "No follower of backups has ever saved {{ $labels.cluster }}"
+      # For a backup of any kind. One every night is enough.
+      - alert: KvstoreBackupOld
+        expr: >
+          count by (cluster) (kvstore_revision)
+          unless min by (cluster) (kvstore_backup_age_seconds) < 26 * 3600
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.cluster }} has no backup of the last 26 hours"
 
   - name: shop
     rules:

@@ -59,6 +59,8 @@ tests:
   - name: KvstoreQuotaSoon
     interval: 15s
     input_series:
+      - series: 'kvstore_quota_bytes{instance="10.0.0.1:7441", job="kvstore"}'
+        values: 17179869184x100
       - series: 'kvstore_size_bytes{instance="10.0.0.1:7441", job="kvstore", of="records"}'
         values: 12e9x8 12.3e9x80
       - series: 'kvstore_size_bytes{instance="10.0.0.1:7441", job="kvstore", of="history"}'
@@ -175,6 +177,129 @@ tests:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
               summary: "Others refuse 10.0.0.1:7441 in 2d 23h 59m 15s: renew its certificate"
+  - name: KvstoreDiskSoonFull
+    interval: 15s
+    input_series:
+      - series: 'kvstore_disk_free_bytes{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 50x8 10x80
+      - series: 'kvstore_disk_total_bytes{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 100x90
+    alert_rule_test:
+      - {alertname: KvstoreDiskSoonFull, eval_time: 10m}
+      - alertname: KvstoreDiskSoonFull
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
+            exp_annotations:
+              summary: "Less than a fifth of the disk of 10.0.0.1:7441 is free"
+  - name: KvstoreDiskAlmostFull
+    interval: 15s
+    input_series:
+      - series: 'kvstore_disk_free_bytes{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 2e9x8 1e9x20
+    alert_rule_test:
+      - {alertname: KvstoreDiskAlmostFull, eval_time: 2m30s}
+      - alertname: KvstoreDiskAlmostFull
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
+            exp_annotations:
+              summary: "Less than 1 GiB of the disk of 10.0.0.1:7441 is free"
+  - name: KvstoreMemory
+    interval: 15s
+    input_series:
+      - series: 'kvstore_memory_bytes{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 1e9x8 4e9x80
+    alert_rule_test:
+      - {alertname: KvstoreMemory, eval_time: 10m}
+      - alertname: KvstoreMemory
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
+            exp_annotations:
+              summary: "10.0.0.1:7441 uses more than 3 GiB of memory"
+  - name: KvstoreCompactionsLag
+    interval: 15s
+    input_series:
+      - series: 'kvstore_rocksdb_writes_slowed{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 0x40 1x40
+    alert_rule_test:
+      - {alertname: KvstoreCompactionsLag, eval_time: 11m}
+      - alertname: KvstoreCompactionsLag
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
+            exp_annotations:
+              summary: "RocksDB on 10.0.0.1:7441 slows down writes: the disk or the processor is too slow"
+  - name: KvstoreSnapshotsRepeat
+    interval: 15s
+    input_series:
+      - series: 'kvstore_snapshots_installed_total{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 0x8 1x40 2x40 3x40 4x40
+    alert_rule_test:
+      - {alertname: KvstoreSnapshotsRepeat, eval_time: 10m}
+      - alertname: KvstoreSnapshotsRepeat
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
+            exp_annotations:
+              summary: "10.0.0.1:7441 falls behind again and again, and needs snapshots"
+  - name: KvstoreBackupFailed
+    interval: 15s
+    input_series:
+      - series: 'kvstore_alarm{instance="10.0.0.1:7441", job="kvstore", cluster="shop", alarm="backup_failed"}'
+        values: 0x8 1x20
+    alert_rule_test:
+      - {alertname: KvstoreBackupFailed, eval_time: 2m}
+      - alertname: KvstoreBackupFailed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: shop}
+            exp_annotations:
+              summary: "A backup of shop has failed, or has a gap. The console has the reason"
+  - name: KvstoreBackupLate
+    interval: 15s
+    input_series:
+      - series: 'kvstore_backup_follower_age_seconds{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 5x8 20+15x40
+      - series: 'kvstore_backup_follower_age_seconds{instance="10.0.0.2:7441", job="kvstore", cluster="shop"}'
+        values: 500+15x50
+    alert_rule_test:
+      - {alertname: KvstoreBackupLate, eval_time: 4m}
+      - alertname: KvstoreBackupLate
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: shop}
+            exp_annotations:
+              summary: "The follower of backups of shop is dead or behind: new changes are not saved"
+  - name: KvstoreBackupNotFollowed
+    interval: 15s
+    input_series:
+      - series: 'kvstore_revision{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 1x300
+    alert_rule_test:
+      - {alertname: KvstoreBackupNotFollowed, eval_time: 50m}
+      - alertname: KvstoreBackupNotFollowed
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: shop}
+            exp_annotations:
+              summary: "No follower of backups has ever saved shop"
+  - name: KvstoreBackupOld
+    interval: 15s
+    input_series:
+      - series: 'kvstore_revision{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 1x400
+      - series: 'kvstore_backup_age_seconds{instance="10.0.0.1:7441", job="kvstore", cluster="shop"}'
+        values: 92700+15x400
+    alert_rule_test:
+      - {alertname: KvstoreBackupOld, eval_time: 65m}
+      - alertname: KvstoreBackupOld
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: shop}
+            exp_annotations:
+              summary: "shop has no backup of the last 26 hours"
   - name: ShopDown
     interval: 15s
     input_series:

@@ -15,18 +15,21 @@ test $# -gt 0 || set -- store users orders pages
 
 units_of() {
     case $1 in
-        store) echo kvstore-node.service kvstore-redis.service kvstore-backup.service kvstore-backup.timer ;;
+        store) echo kvstore-node.service kvstore-redis.service kvstore-console.service \
+            kvstore-backup.service kvstore-backup-check.service kvstore-backup-check.timer ;;
         users | pages) echo "kvstore-shop-$1.service" ;;
         orders) echo kvstore-shop-orders.service kvstore-shop-worker.service kvstore-shop-sandbox-psp.service ;;
         *) echo "There is no part $1. Choose from: store users orders pages" >&2 && return 2 ;;
     esac
 }
 units=$(for part; do units_of "$part" || exit; done)
+extras=server,shop
+test "$*" != store || extras=server
 
 mkdir -p "$version"
 cp -r README.md LICENSE pyproject.toml constraints.txt kvstore services "$version"
 python3 -m venv "$version/.venv"
-PIP_CONSTRAINT=constraints.txt "$version/.venv/bin/pip" install --quiet --use-pep517 "$version[server,shop]"
+PIP_CONSTRAINT=constraints.txt "$version/.venv/bin/pip" install --quiet --use-pep517 "${version}[$extras]"
 "$version/.venv/bin/python" -m compileall -q "$version/services"
 
 cd deploy/systemd

@@ -125,6 +125,7 @@ def texts() -> Iterator[tuple[str, str]]:
     for name, program in (
         ("node", "kvstore serve"),
         ("redis", "kvstore redis"),
+        ("console", "kvstore console"),
         *((name, f"-m services {name}") for name in SECRETS),
     ):
         yield (
@@ -220,7 +221,7 @@ def test_with_two_clusters_in_containers_no_service_has_a_certificate_of_the_oth
         for name, service in merged["services"].items()
     }
     assert {name for name in certs if certs[name] == ["users-certs"]} == {
-        "users-certs", "users-access", "u1", "u2", "u3", "users",
+        "users-certs", "users-access", "u1", "u2", "u3", "users", "users-backup",
     }  # fmt: skip
 
 
@@ -262,6 +263,9 @@ def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores:
         }
         for policy in specs("NetworkPolicy").values()
     }
+    stores = {name: some | {name.replace("kvstore", "backup")} for name, some in stores.items()}
+    stores |= {name.replace("kvstore", "backup"): set() for name in stores} | {"console": set()}
+    stores["kvstore"].add("console")  # each store has a backup, and the first one has the console
     services = {"users": {"orders", "pages"}, "orders": {"users", "pages"}, "worker": set(), "pages": set()}
     assert callers == stores | services
     pods = {name: spec["template"] for name, spec in specs("Deployment", "StatefulSet").items()}
@@ -283,6 +287,13 @@ def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores:
         ("orders.shop.example", "/"): "orders",
         ("orders.shop.example", INBOX_PATH): "nowhere",
     }
+
+
+def test_the_store_alone_has_a_backup_and_a_console_and_nothing_of_the_shop() -> None:
+    built = documents_of(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes" / "store-alone")
+    pods = {one["metadata"]["name"] for one in built if one["kind"] in ("Deployment", "StatefulSet")}
+    assert pods == {"kvstore", "backup", "console"}
+    assert "orders" not in json.dumps(built)
 
 
 async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:
@@ -454,6 +465,6 @@ def test_the_stories_of_the_alerts_come_true() -> None:
 
 @pytest.mark.parametrize("name", ["backup", "redis"])
 def test_programs_beside_the_shop_remember_their_cluster(name: str) -> None:
-    """Otherwise the backups of an empty cluster would push out the last good ones, night after night."""
+    """Otherwise the backups of an empty cluster would push out the last good ones."""
     assert f"cluster_file=/var/lib/kvstore-{name}/" in (UNITS / f"{name}.env").read_text()
     assert f"StateDirectory=kvstore-{name}\n" in (UNITS / f"kvstore-{name}.service").read_text()

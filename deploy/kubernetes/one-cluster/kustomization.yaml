@@ -4,7 +4,7 @@
 # First make the secrets that the manifests name. docs/deploy.md#kubernetes has the commands.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [../store, ../users, ../orders, ../pages]
+resources: [../store, ../backup, ../console, ../users, ../orders, ../pages]
 patches:
   - target: {kind: NetworkPolicy, name: kvstore}
     patch: |

@@ -1,4 +1,5 @@
-# Only nodes, the programs that use this cluster, and Prometheus reach the store. ../one-cluster adds the user service.
+# Only nodes, the programs that use this cluster, its backup, its console, and Prometheus reach the store.
+# ../one-cluster adds the user service.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -19,3 +20,7 @@ spec:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: monitoring}
       ports: [{port: metrics}]
+    - from:
+        - podSelector:
+            matchExpressions: [{key: app, operator: In, values: [backup, console]}]
+      ports: [{port: clients}]

@@ -4,4 +4,4 @@
 # First make the secrets that the manifests name. docs/deploy.md#kubernetes has the commands.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [../store, users-store, ../users, ../orders, ../pages]
+resources: [../store, ../backup, ../console, users-store, users-backup, ../users, ../orders, ../pages]

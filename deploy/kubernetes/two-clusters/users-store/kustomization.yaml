@@ -24,3 +24,4 @@ patches:
   - target: {kind: NetworkPolicy}
     patch: |
       - {op: replace, path: /spec/ingress/1/from/0/podSelector/matchExpressions/0/values, value: [users]}
+      - {op: replace, path: /spec/ingress/3/from/0/podSelector/matchExpressions/0/values, value: [users-backup]}

@@ -80,7 +80,8 @@ async def test_each_problem_has_its_page(shop: Shop) -> None:
     await problem(await shop.users.get("/problems/nonsense"), 404, "not_found")
 
 
-async def test_health(shop: Shop) -> None:
+async def test_health(shop: Shop, store: kvstore.Client) -> None:
+    await store.note_backup_failure("the shop goes on")
     for client in (shop.users, shop.orders):
         assert (await client.get("/livez")).status == 200
         assert (await client.get("/readyz")).status == 200
