@@ -68,6 +68,7 @@ class Chain(Struct):
     - `revision`, `skip`: all changes up to this revision are saved, and `skip` changes of the next.
     - `time_ms`: all commits up to this time are saved. `lag_ms`: how far log time was behind when nothing was left.
     - `renewed_ms`, `access_digest`: the log time since which leases are still to be saved, and the saved access keys.
+    - `leaps`: from when to when the clock moved on and log time did not. That was an outage, or a wrong clock.
     """
 
     bases: list[Base]
@@ -80,6 +81,7 @@ class Chain(Struct):
     skip: int = 0
     renewed_ms: int = 0
     access_digest: bytes = b""
+    leaps: tuple[tuple[int, int], ...] = ()
 
 
 class Manifest(Struct):
@@ -222,10 +224,13 @@ class DirectoryWriter:
         """
         chains, is_dropped = self.manifest.chains, False
         while chains and chains[0].bases:
-            bases = chains[0].bases
+            oldest, bases = chains[0], chains[0].bases
+            later = [base.time_ms for chain in chains[1:] for base in chain.bases]
+            is_ahead = oldest.time_ms > chains[-1].time_ms  # its clock was wrong, so it would not get old
             if len(bases) > 1 and bases[1].time_ms <= time_ms:
                 del bases[0]
-            elif chains[0].time_ms < time_ms and any(chain.bases for chain in chains[1:]):
+                oldest.leaps = tuple(leap for leap in oldest.leaps if leap[1] > bases[0].time_ms)
+            elif later and (oldest.time_ms < time_ms or (is_ahead and later[0] <= time_ms)):
                 del chains[0]
             else:
                 break
@@ -323,6 +328,7 @@ class DirectoryReader:
         elif at_ms is not None:
             what = f"the state at {show_time(at_ms)}"
             fit = [(c, base) for c in chains for base in c.bases if base.time_ms <= at_ms <= c.time_ms]
+            fit = self._of_one_clock(fit, at_ms)
         else:
             what = "a base for its newest changes"
             fit = [(c, base) for c in chains[-1:] for base in c.bases]
@@ -333,6 +339,26 @@ class DirectoryReader:
         chain, base = fit[-1]
         records, steps = self._records(base), self._steps(chain, base)
         return Replay(self.manifest.ancestors, base.revision, records, steps, revision=revision, at_ms=at_ms)
+
+    def _of_one_clock(self, fit: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
+        """Return those of `fit` that really saw this time. Raises `Refused` unless one chain did.
+
+        If the times of two chains overlap, a clock was wrong. A leap in them is then no proof that nothing happened.
+        """
+
+        def is_leap(chain: Chain) -> bool:
+            first_ms = chain.bases[0].time_ms
+            overlapping = sum(span.first_ms <= chain.time_ms and first_ms <= span.last_ms for span in self.spans)
+            return overlapping > 1 and any(since_ms < at_ms < until_ms for since_ms, until_ms in chain.leaps)
+
+        seen = [(chain, base) for chain, base in fit if not is_leap(chain)]
+        if fit and not (seen and seen[0][0] is seen[-1][0]):
+            raise Refused(
+                f"a clock of the cluster was wrong, so the state at {show_time(at_ms)} is not known. Use --revision, "
+                f"or name another time. {self._path} can restore {'; and '.join(map(str, self.spans))}",
+                code="backup_time_unclear",
+            )
+        return seen
 
     def check(self, progress: Callable[[int], object] = lambda size_bytes: None) -> bool:
         """Read all files, and raise unless each moment from the first base to the end can be restored.

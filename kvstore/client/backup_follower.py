@@ -28,12 +28,15 @@ T = TypeVar("T")
 POLL_S = 0.2
 # How often the manifest of an idle cluster gets a new time.
 _IDLE_MS = 1_000
-# How often the cluster hears that the backup is fresh. Its alarm comes after two minutes.
+# How often old files are dropped, and the cluster hears that the backup is fresh. Its alarm comes after two minutes.
 _NOTE_S = 10.0
 # A note must not delay the next poll by much, also if the cluster cannot take it.
 _NOTE_TIMEOUT_S = 0.5
 # A base that failed has kept a node busy. Do not repeat it at once.
 _BASE_RETRY_S = 5.0
+# A restart of all nodes in turn may end a few bases. If more fail in a row, the alarm comes: without a new base,
+# nothing old is dropped.
+_BASE_FAILURES_MAX = 5
 # Log time loses a few milliseconds at each change of leader. A lag that differs by less than this is the same.
 _SAME_LAG_MS = 1_000
 # Clocks of nodes differ by less. If the time goes back by more, the times in the chain were wrong.
@@ -61,8 +64,8 @@ class Follower:
         self._needs_chain = not writer.manifest.chains or not writer.chain.bases
         self._renewals: tuple[Renewal, ...] = ()  # of the last poll
         self._problem = ""  # that the cluster has not heard of yet
-        self._committed_ms = 0
-        self._note_at = self._base_at = 0.0
+        self._committed_ms = self._base_failures = 0
+        self._note_at = self._base_at = self._tidy_at = 0.0
 
     async def run(self) -> None:
         """Follow until the task is cancelled. While the cluster cannot be reached, wait for it.
@@ -99,7 +102,7 @@ class Follower:
         if not self._is_checked:
             await self._check_cluster()
             await self._drop_old()  # first, because the disk may be full
-        is_due = now() >= self._note_at
+        is_due = now() >= self._tidy_at
         if is_due and not self._needs_chain and (lost := await _in_thread(writer.lost_file)):
             self._break(f"{lost} is missing or cut")
         if self._needs_chain:
@@ -119,10 +122,15 @@ class Follower:
             return False
         if has_all and self._making is not None and self._making.task.done():
             await self._end_base(self._making)
-        if is_due or not self._note_at:
-            self._note_at = now() + _NOTE_S
+        is_whole = bool(writer.chain.bases) and not self._needs_chain
+        if is_whole and now() >= self._tidy_at:
+            self._tidy_at = now() + _NOTE_S
             await self._drop_old()
-            await self._note(is_fresh=bool(writer.chain.bases) and has_all and not self._needs_chain)
+        # Under load, the first poll after a pause seldom has all. So a note waits for one that has.
+        is_fresh = is_whole and has_all
+        if now() >= self._note_at and (is_fresh or self._problem):
+            self._note_at = now() + _NOTE_S
+            await self._note(is_fresh=is_fresh)
         return has_all
 
     # --- the cluster --------------------------------------------------------------------------------------------------
@@ -199,6 +207,8 @@ class Follower:
         has_news = bool(commits or access or not set(renewals) <= set(self._renewals))
         has_news = has_news or abs(page.lag_ms - chain.lag_ms) > _SAME_LAG_MS
         self._renewals = step.renewals
+        if has_all and page.lag_ms - chain.lag_ms > _CLOCK_BACK_MS:
+            chain.leaps += ((chain.time_ms, until_ms),)
         chain.revision, chain.skip, chain.time_ms, chain.renewed_ms = (
             step.revision,
             page.next_skip,
@@ -263,12 +273,15 @@ class Follower:
         except (Refused, Unavailable) as error:
             self._log.warning("a base failed, and begins again", error=str(error))
             self._making, self._base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
+            self._base_failures += 1
+            if self._base_failures > _BASE_FAILURES_MAX:
+                self._problem = f"{self._base_failures} bases in a row have failed: {error}"
             return
         if chain.revision < revision or self._needs_chain:
             return
         chain.bases.append(Base(making.segment, making.link, revision, chain.time_ms, sha256))
-        writer.manifest.recipients = writer.recipients
-        self._making, self._note_at = None, 0.0
+        writer.manifest.recipients, self._base_failures = writer.recipients, 0
+        self._making, self._note_at, self._tidy_at = None, 0.0, 0.0
         await self._commit()
         await _in_thread(writer.remove_unused)
         self._log.info("a base is complete", revision=revision, time=show_time(chain.time_ms))
@@ -282,7 +295,7 @@ class Follower:
 
     async def _drop_old(self) -> None:
         writer = self._writer
-        if self._making is not None or self._needs_chain:
+        if self._making is not None or not writer.manifest.chains:
             return
         # With the earlier of two clocks, one that jumps ahead drops nothing.
         if writer.drop_before(min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms):

@@ -102,6 +102,7 @@ class Replay:
         wanted, at_ms, base_revision = self._wanted, self._at_ms, self.revision
         yield from self._base
         last: Step | None = None
+        changed: dict[str, tuple[int, int]] = {}  # by key or certificate: between which times it last changed
         with closing(self._steps):
             for step in self._steps:
                 if last is not None and wanted is None and at_ms is not None and step.since_ms >= at_ms:
@@ -116,7 +117,8 @@ class Replay:
                     if commit.revision > base_revision:
                         yield commit
                 yield step.renewals
-                before = None if last is None else self.access
+                if last is not None and step.access is not None:
+                    changed |= dict.fromkeys(_differing(self.access, step.access), (step.since_ms, step.seen_ms))
                 last, self.access, self._seen_ms = step, step.access or self.access, step.seen_ms
                 if step.revision >= wanted if at_ms is None and wanted is not None else self._ends(step):
                     break
@@ -126,8 +128,13 @@ class Replay:
             self.log_time_ms = max(self.log_time_ms, self.time_ms - last.lag_ms)
         if wanted is not None and self.revision != wanted:
             raise _gap(self.revision)
-        if before is not None and before != self.access and last.seen_ms > self.time_ms:
-            self._warn_of_access(before, last)
+        # A follower that catches up sees the change with its first page, which may be long before that of the moment.
+        if late := {name: times for name, times in changed.items() if times[1] > self.time_ms}:
+            since_ms, seen_ms = min(late.values())[0], max(late.values())[1]
+            self.warnings.append(
+                f"the access keys or certificates of {', '.join(sorted(late))} changed between {show_time(since_ms)} "
+                f"and {show_time(seen_ms)}. They are restored as they were after that: check them"
+            )
 
     def _ends(self, step: Step) -> bool:
         return self._wanted is None and self._at_ms is not None and step.until_ms >= self._at_ms
@@ -148,14 +155,6 @@ class Replay:
             )
         return timed.latest_ms <= self._at_ms
 
-    def _warn_of_access(self, before: SavedAccess, step: Step) -> None:
-        names = {key.name for key in set(before.keys) ^ set(self.access.keys)}
-        names |= {name for name, _ in before.revoked.items() ^ self.access.revoked.items()}
-        self.warnings.append(
-            f"the access keys or certificates of {', '.join(sorted(names))} changed between {show_time(step.since_ms)} "
-            f"and {show_time(step.seen_ms)}. They are restored as they were after that: check them"
-        )
-
     def leases(self, renewals: Mapping[int, Renewal | None]) -> list[tuple[int, int, int]]:
         """Return (id, ttl_ms, remaining_ms) of the leases with these last renewals, in order."""
         leases, unseen = [], 0
@@ -173,6 +172,12 @@ class Replay:
                 f"restored, but end within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the nodes start"
             )
         return leases
+
+
+def _differing(before: SavedAccess, after: SavedAccess) -> set[str]:
+    """Return the names of the access keys and certificates that differ."""
+    names = {key.name for key in set(before.keys) ^ set(after.keys)}
+    return names | {name for name, _ in before.revoked.items() ^ after.revoked.items()}
 
 
 def _gap(revision: int) -> Refused:

@@ -37,6 +37,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from heapq import nsmallest
+from itertools import islice
 
 from msgspec import Struct
 
@@ -159,9 +160,13 @@ class Leases:
 
     def renewals(self, since_ms: int, after_id: int, limit: int) -> tuple[list[model.Renewal], bool]:
         """Return the first `limit` renewals after (`since_ms`, `after_id`), and whether more follow. May pause."""
-        if not self.by_id or _renewed_ms(next(reversed(self.by_id.values()))) < since_ms:
+        # A follower of backups asks five times a second, so take little more than the leases that are new to it.
+        leases = list(islice(reversed(self.by_id.values()), 1))
+        if not leases or _renewed_ms(leases[0]) < since_ms:
             return [], False
-        leases = list(self.by_id.values())
+        while len(leases) < len(self.by_id) and _renewed_ms(leases[-1]) >= since_ms:
+            leases = list(islice(reversed(self.by_id.values()), 16 * len(leases)))
+        leases.reverse()
         # Leases of the same millisecond are not in the order of their ids, so take all of them at both ends.
         last = leases[min(bisect_right(leases, since_ms, key=_renewed_ms) + limit, len(leases) - 1)]
         begin, end = (

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import Client, Put, Refused
 from kvstore.cli.main import run
-from kvstore.client import backup_directory
+from kvstore.client import backup_directory, backup_follower
 from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter
 from kvstore.client.backup_follower import Follower
 from kvstore.protocol import model
@@ -105,18 +105,12 @@ async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_coun
 
 
 async def test_a_time_is_that_of_the_commit_also_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    changes, outage_ms = site.kv.changes, 0
-
-    async def lagging(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
-        cluster_id, page = await changes(request)
-        return cluster_id, replace(page, clock_ms=page.clock_ms + outage_ms, lag_ms=page.lag_ms + outage_ms)
-
-    monkeypatch.setattr(site.kv, "changes", lagging)
+    ahead_ms = shifted_clock(site, monkeypatch)
     await site.catch_up()
     first_ms = site.reader().spans[0].first_ms
     assert site.refusal(at_ms=first_ms - 1) == "backup_incomplete"
     await site.kv.put(b"before or after the outage", b"")
-    outage_ms = HOUR_MS
+    ahead_ms[0] = HOUR_MS
     await site.catch_up()
     assert site.refusal(at_ms=first_ms + HOUR_MS // 2) == "backup_time_unclear"
     await site.kv.put(b"after the outage", b"")
@@ -239,3 +233,84 @@ async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pyte
     for arguments, code, text in cases:
         assert run(list(arguments)) == code
         assert text in "".join(capsys.readouterr())
+
+
+def shifted_clock(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list with one number: how many milliseconds the clock of the node is ahead."""
+    changes, ahead_ms = site.kv.changes, [0]
+
+    async def shifted(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
+        cluster_id, page = await changes(request)
+        return cluster_id, replace(page, clock_ms=page.clock_ms + ahead_ms[0], lag_ms=page.lag_ms + ahead_ms[0])
+
+    monkeypatch.setattr(site.kv, "changes", shifted)
+    return ahead_ms
+
+
+async def test_a_clock_that_was_ahead_gives_no_old_state_and_keeps_nothing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ahead_ms = shifted_clock(site, monkeypatch)
+    for ahead_ms[0] in (0, 1000 * HOUR_MS, 0):
+        await site.catch_up()
+        await site.kv.add(b"count", 1)
+        await site.catch_up()
+    now_ms = site.reader().spans[-1].last_ms
+    assert site.restore(at_ms=now_ms)[0].revision == 4
+    assert site.refusal(at_ms=now_ms + HOUR_MS) == "backup_time_unclear"
+    await site.catch_up(keep_s=-3600)
+    assert site.reader().check()
+
+
+async def test_a_clock_that_was_behind_gives_no_later_state(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    ahead_ms = shifted_clock(site, monkeypatch)
+    await site.catch_up()
+    before_ms = site.reader().spans[0].last_ms
+    ahead_ms[0] = -HOUR_MS
+    await site.catch_up()
+    await site.kv.put(b"mistake", b"")
+    for ahead_ms[0] in (-HOUR_MS, 0):
+        await site.catch_up()
+    assert site.restore(at_ms=before_ms)[0].revision == 1
+
+
+async def test_each_page_of_an_absence_warns_of_a_later_access_key(site: Site) -> None:
+    await site.catch_up()
+    for _ in range(3):  # a page each
+        revision = (await site.kv.put(b"large", bytes(700_000))).revision
+    await site.kv.access_add("intruder", admin=True)
+    await site.catch_up()
+    assert "intruder" in "".join(site.restore(revision=revision)[1].warnings)
+
+
+async def test_a_busy_follower_tells_the_cluster_when_it_has_all(site: Site) -> None:
+    await site.catch_up()
+    for _ in range(2):  # a page each
+        revision = (await site.kv.put(b"large", bytes(700_000))).revision
+    with site.following() as follower:
+        assert [await follower.poll() for _ in range(2)] == [False, True]
+    assert (await site.kv.report()).statistics["backup_revision"] == revision
+
+
+async def test_a_lower_keep_makes_room_for_the_base_after_a_gap(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    for _ in range(2):
+        await site.catch_up(new_base=True)
+    for _ in range(2):
+        revision = (await site.kv.add(b"count", 1)).revision
+    await site.kv.compact(revision)
+    monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    for keep_s in (3600, -3600):
+        with pytest.raises(OSError, match="No space"):
+            await site.catch_up(keep_s=keep_s)
+    assert len(list(site.backups.glob("*.base"))) == 1
+
+
+async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.catch_up()
+    monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=kvstore.Unavailable("too slow")))
+    monkeypatch.setattr(backup_follower, "_BASE_RETRY_S", 0)
+    monkeypatch.setattr(backup_follower, "_NOTE_S", 0)
+    with site.following(base_every_s=0) as follower:
+        for _ in range(6):
+            await follower.poll()
+    assert "backup_failed" in (await site.kv.status()).alarms
