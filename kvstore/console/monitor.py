@@ -188,7 +188,8 @@ class _Node:
         if status is not None:
             problem = status.storage_error or status.behind
         else:  # the message of a timeout lists all nodes that the client has tried
-            problem = "It does not answer." if self.probe.error in ("", "timeout") else self.probe.message
+            is_silent = self.probe.error in ("", "timeout", "unavailable")
+            problem = "It does not answer." if is_silent else self.probe.message
         return NodeView(member, role, told, lag, down_for_s, problem, status is not None)
 
 
