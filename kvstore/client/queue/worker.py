@@ -149,7 +149,7 @@ class Worker:
         _log.log(level, "queue %s: %s %s", show_key(self._queue.prefix), text, fields, exc_info=error)
 
     def _warn(self, text: str, code: str) -> None:
-        # Closing the client stops a blocking worker, so it is no fault. If the worker goes on, `run` warns.
+        # Closing the client stops a blocking worker, so it is not a fault. If the worker goes on, `run` warns.
         self.log(logging.DEBUG if code == "closed" else logging.WARNING, text, code=code)
 
     # --- sharing the partitions ---------------------------------------------------------------------------------------
