@@ -19,10 +19,10 @@ help:
 	@echo "  make clean            remove .venv, caches and ./data"
 	@echo
 	@echo "More ways to run and test"
-	@echo "  make run STORES=2     the same, with a cluster of three nodes for each service"
+	@echo "  make run STORES=2     like make run, with a cluster of three nodes for each service"
 	@echo "  make lint             ruff, mypy, and the wording of comments and pages"
-	@echo "  make test-long        the same with more seeds, kills and losses of power"
-	@echo "  make test-slow        the same while other work takes three quarters of the machine: no test may race the clock"
+	@echo "  make test-long        like make test, with more seeds, kills and losses of power"
+	@echo "  make test-slow        like make test, while other work takes three quarters of the machine: no test may race the clock"
 	@echo "  make pictures         take the screenshots of the docs again (PICTURES='--all build/pictures' takes every page)"
 	@echo "  make browser-deps     install Chromium, for the tests in the browser (Debian package; asks for root)"
 	@echo

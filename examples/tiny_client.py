@@ -1,7 +1,4 @@
-"""A client that needs only `msgpack` and a socket: a model for other languages. docs/protocol.md explains it.
-
-python examples/tiny_client.py 127.0.0.1:7421,127.0.0.1:7422    # with an access key, add its name and its secret
-"""
+"""A client that needs only `msgpack` and a socket: a model for other languages. docs/protocol.md explains it."""
 
 import socket
 import sys
@@ -22,7 +19,7 @@ class Error(Exception):
 
 
 class Client:
-    """Sends one request at a time, and repeats it for up to `timeout_s`. A write takes effect at most once."""
+    """Repeats a request for up to `timeout_s`. A write takes effect at most once. Make one for each thread."""
 
     def __init__(self, endpoints: str, name: str = "", secret: str = "") -> None:
         self.addresses, self.key, self.timeout_s = endpoints.split(","), [name, secret] if name else [], 10.0
@@ -59,6 +56,9 @@ class Client:
                     answer = self.exchange(frame)
             except OSError as error:
                 answer = [FAILURE, 0, "closed", str(error), ""]  # id 0: the connection has ended
+            except BaseException:  # such as Ctrl-C: the next request must not take the answer to this one
+                self.close()
+                raise
             if answer[0] == ANSWER and answer[2][0] != ERROR_RESULT:
                 return answer[2]
             code, message, leader = (*answer[2][1:3], "") if answer[0] == ANSWER else answer[2:5]
@@ -93,7 +93,7 @@ class Client:
         self.socket = None
 
 
-if __name__ == "__main__":
+if __name__ == "__main__":  # python examples/tiny_client.py 127.0.0.1:7421,127.0.0.1:7422 [KEY_NAME SECRET]
     kv = Client(*sys.argv[1:4])
     kv.put(b"my/cups", b"3")
     kv.txn([], [[ADD, b"my/cups", -1, 0], [PUT, b"my/order/1", b"a cup"]])  # both or neither; never below 0

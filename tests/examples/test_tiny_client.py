@@ -7,6 +7,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -34,6 +35,15 @@ class Unlucky(Client):
             meanwhile()
             raise TimeoutError("the answer is lost")
         return answer
+
+
+def test_after_an_interrupt_no_request_takes_the_answer_to_an_earlier_one() -> None:
+    with closing(Client("127.0.0.1:1")) as kv:
+        kv.socket = connection = Mock(**{"makefile.side_effect": KeyboardInterrupt})
+        with pytest.raises(KeyboardInterrupt):
+            kv.get(b"cups")
+        assert connection.close.called
+        assert kv.socket is None
 
 
 def test_it_is_short_and_stands_alone() -> None:

@@ -256,7 +256,9 @@ class _Scenario:
             statistics.kill_to_read_ms,
         )
         report.add(
-            Step("place another order", 0.0, f"{placed.body['number']}, {_times(placed.attempts)}; since the kill"),
+            Step(
+                "place another order", 0.0, f"{placed.body['number']}, {_times(placed.attempts)}; timed from the kill"
+            ),
             statistics.kill_to_order_ms,
         )
         statistics.new_leader = (await self._cluster.leader()).name

@@ -1,4 +1,4 @@
-"""`make pictures`: takes the screenshots of the README and of docs/console.md again.
+"""`make pictures`: takes the screenshots of the README and of the docs again.
 
 With `--all`, it also takes one of each page, light and dark, wide and narrow. Look at them after you change a page.
 """
@@ -25,10 +25,11 @@ PICTURES = ROOT / "docs" / "pictures"
 _OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and the demo, during a sale
 
 
-def take(page: Page, path: Path, *, is_whole: bool = False) -> None:
+def take(page: Page, path: Path, *, is_whole: bool = False, height: int | None = None) -> None:
     page.evaluate("Promise.all([...document.images].map((one) => (one.loading = 'eager') && one.decode()))")
     path.parent.mkdir(parents=True, exist_ok=True)
-    Image.open(io.BytesIO(page.screenshot(full_page=is_whole))).save(path, quality=90)
+    picture = Image.open(io.BytesIO(page.screenshot(full_page=is_whole)))
+    picture.crop((0, 0, picture.width, height or picture.height)).save(path, quality=90)
     print(path, flush=True)
 
 
@@ -56,7 +57,7 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
         expect(console.locator(".curve").last).to_have_attribute("d", re.compile(r"^M[1-4]\d\d "), timeout=60_000)
         journeys.sell_and_kill(Person(page))
         expect(page.locator("#sale-state")).to_contain_text("The sale is over")
-        take(page, PICTURES / "cluster.webp")
+        take(page, PICTURES / "cluster.webp", height=684)  # below that, there is only the footer
         expect(console.locator("#health")).to_contain_text("All nodes are up")
         take(console, PICTURES / "console.webp")
     for name in pages if directory is not None else ():
