@@ -105,6 +105,8 @@ class Layout(Generic[T]):
         return whole, self.values.encode(whole, value)
 
     def appended(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
+        if Position in map(type, _parts(prefix)):
+            raise ValueError("a Position must be the last part of a key: in a prefix, use its revision and its number")
         whole = self.below(prefix)
         return whole, self.values.encode(whole, value)
 
@@ -406,8 +408,14 @@ class TransactionCollection(Generic[T]):
         return [Item(self._layout, record) for record in found.records]
 
     def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Set `key` to `value` at the commit."""
-        self._txn.put(*self._layout.encoded(key, value), ttl=ttl, lease=lease)
+        """Set `key` to `value` at the commit.
+
+        Raises `RecordMismatch` if the transaction has read the record, and it has a field that the type lacks.
+        """
+        whole, encoded = self._layout.encoded(key, value)
+        if (record := self._txn._replaced(whole)) is not None:
+            self._layout.values.check_all_fields_known(record)
+        self._txn.put(whole, encoded, ttl=ttl, lease=lease)
 
     def append(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> None:
         """Create a record at the commit, whose key is `prefix` and a `Position`. See `Transaction.append`."""

@@ -9,6 +9,7 @@ from kvstore.protocol.model import Add, Append, Delete, Put, Range, Txn
 _CAUSES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("out_of_range", "not_a_number", "overflow"), (Add,)),
     **dict.fromkeys(("lease_not_found", "lease_full", "record_exists"), (Put, Append)),
+    "duplicate_key": (Put, Add, Delete),
     **dict.fromkeys(("revision_compacted", "revision_in_future"), (Range,)),
     **dict.fromkeys(("access_denied", "quota_exceeded"), (Put, Append, Add, Range, Delete)),
 }

@@ -312,6 +312,10 @@ class Transaction(AsyncBlock):
         """Return the record at R if the transaction has read it."""
         return self._points.get(key) or self._covered.get(key)
 
+    def _replaced(self, key: bytes) -> Record | None:
+        """Return the record that a `put` of `key` would replace, if the transaction has read it and not written it."""
+        return None if key in self._writes else self._known(key)
+
     async def _base(self, key: bytes) -> Record | None:
         """Return the record of a key at R. From then on, the commit compares it."""
         if self._is_known(key):

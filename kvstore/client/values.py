@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 # An error of msgspec may quote a value, which may have a megabyte. The path to the field is at its end.
 _REASON_CHARACTERS_MAX = 300
+_PLAIN = msgspec.json.Decoder()
 
 
 class Values(Generic[T]):
@@ -69,6 +70,22 @@ class Values(Generic[T]):
                 key=record.key,
             ) from error
 
+    def check_all_fields_known(self, record: Record) -> None:
+        """Raise `RecordMismatch` if a read hides a field of the record, so that writing the value back would lose it.
+
+        A field that is `null` holds nothing. A record that does not fit at all hides nothing, because its read raises.
+        """
+        try:
+            again = msgspec.json.encode(self.decode(record))
+        except RecordMismatch:
+            return
+        if again != record.value and (path := _lost(_PLAIN.decode(record.value), _PLAIN.decode(again))):
+            raise RecordMismatch(
+                f"the record {show_key(record.key)} has the field `${_short(path)}`, which the type {self.name} would "
+                "lose; add the field to the type, or delete the record before the put",
+                key=record.key,
+            )
+
     def _refusal(self, key: bytes, reason: object) -> str:
         return f"the value for {show_key(key)} cannot be stored as {self.name}: {_short(reason)}"
 
@@ -101,6 +118,21 @@ def _difference(given: Any, read: Any) -> tuple[str, object, object] | None:
         if (found := _difference(given_part, read_part)) is not None:
             return step.format(name) + found[0], found[1], found[2]
     return None
+
+
+def _lost(stored: object, again: object) -> str:
+    """Return the path to the first field that is filled in `stored` and missing in `again`, or an empty text."""
+    if isinstance(stored, dict) and isinstance(again, dict):
+        for name, part in stored.items():
+            if name not in again and part is not None:
+                return f".{name}"
+            if path := _lost(part, again.get(name)):
+                return f".{name}{path}"
+    elif isinstance(stored, list) and isinstance(again, list):
+        for at, (part, part_again) in enumerate(zip(stored, again, strict=False)):
+            if path := _lost(part, part_again):
+                return f"[{at}]{path}"
+    return ""
 
 
 def _is_not_finite(value: object) -> bool:

@@ -12,7 +12,7 @@ quota for requests that do not only add lasting records:
 | only reads, deletes, ends a lease or keeps one alive | always |
 | grants a lease, or puts records under one: they end by themselves | until the reserve is used up |
 | deletes something, and also writes | until the reserve is used up |
-| replaces a record, and has compared that it exists (`unchanged(key, revision)`) | until the reserve is used up |
+| replaces a record, and has compared that it exists (`present` or `unchanged`) | until the reserve is used up |
 | does none of this, but writes | never |
 """
 
@@ -99,8 +99,7 @@ def _only_adds(operation: object) -> bool:
             for compare in operation.compare
             if compare.end is None
             and compare.target in _REVISIONS
-            and compare.relation is model.Relation.EQUAL
-            and compare.operand
+            and compare.relation is (model.Relation.EQUAL if compare.operand else model.Relation.GREATER)
         }
         return _branch_only_adds(operation.success, present) or _branch_only_adds(operation.failure, frozenset())
     if isinstance(operation, (model.Put, model.Append)):

@@ -488,10 +488,29 @@ class LeaseMoves:
 
         Raises `Refused`: `too_many_leases`, `lease_full`.
         """
+        step_s = 1 << (ttl_ms // (2000 * _STEPS_IN_TTL)).bit_length()
+        end_s = -(-(self._changes.now_ms + ttl_ms) // (1000 * step_s)) * step_s
+        return self._write_until(key, before, end_s, size_bytes, revision)
+
+    def write_again(self, key: bytes, before: bytes, lease_id: int, size_bytes: int, revision: int) -> int:
+        """Do the same as `write` for a record that keeps its end under a shared lease. Returns the id of its lease.
+
+        That is another one if the record has outgrown its lease. Otherwise other clients could fill the lease, and so
+        block the write.
+        """
+        changes = self._changes
+        lease = changes.need(lease_id)
+        more_bytes = self._moved.get(lease_id, (0, 0))[1] + size_bytes - len(before)
+        is_full = not lease.owner and changes.size_of(lease_id, self._get) + more_bytes > model.LEASE_BYTES_MAX
+        if not is_full or not changes.rights.reads.hold(key, None):
+            self.write(key, before, lease_id, size_bytes)
+            return lease_id
+        end_s = -(-max(lease.deadline_ms, changes.now_ms + 1) // 1000)
+        return self._write_until(key, before, end_s, size_bytes, revision)
+
+    def _write_until(self, key: bytes, before: bytes | None, end_s: int, size_bytes: int, revision: int) -> int:
         self.write(key, before, 0, 0)
         changes, size_bytes = self._changes, len(key) + size_bytes
-        step_s = 1 << (ttl_ms // (2000 * _STEPS_IN_TTL)).bit_length()
-        end_s = -(-(changes.now_ms + ttl_ms) // (1000 * step_s)) * step_s
         first_id = SHARED_IDS.start + (end_s % (1 << _END_BITS) << _SLOT_BITS)
         for bits in range(_SLOT_BITS):
             lease_id = first_id + (1 << bits) + revision % (1 << bits)

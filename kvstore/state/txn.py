@@ -24,7 +24,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import NamedTuple
 
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec, model, versions
 from kvstore.protocol.backup import RecordsHash
 from kvstore.protocol.counter import parse_number, sum_after
 from kvstore.protocol.errors import Refused, Unavailable
@@ -53,7 +53,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
 from kvstore.state.layout import FORMAT, HEADER_BYTES, NO_LEASE, RECORD_LEASE, pack_header, record_of, unpack_header
-from kvstore.state.leases import LeaseMoves, not_found
+from kvstore.state.leases import SHARED_IDS, LeaseMoves, not_found
 from kvstore.state.mvcc import Overlay
 from kvstore.work import TooMuchWork, pace, paced, paced_sorted
 
@@ -87,7 +87,7 @@ def execute(view: Overlay, request: Operation) -> bytes:
     """
     kind = type(request)
     try:
-        if kind is Put and request.lease >= 0:  # type: ignore[union-attr]
+        if kind is Put and not (request.lease and _may_be_shared(view, request.lease)):  # type: ignore[union-attr]
             return _encode(_put_alone(view, request))  # type: ignore[arg-type]
         view.budget.next_request()
         if kind is Txn:
@@ -106,6 +106,11 @@ def execute(view: Overlay, request: Operation) -> bytes:
         return SENT_BACK
     except TooMuchWork:
         return too_much_work(view)
+
+
+def _may_be_shared(view: Overlay, lease: int) -> bool:
+    """Return True if this `lease` of a write is a time to live, or an id that shared leases have."""
+    return lease < 0 or (lease in SHARED_IDS and view.rules >= versions.WITH_TTL)
 
 
 def too_much_work(view: Overlay) -> bytes:
@@ -259,7 +264,9 @@ class _Run:
                 if lease > 0 or (not lease and before is not None):
                     if appends and key.startswith(appends):
                         self._view.leases.check_append(before, lease)
-                    if lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
+                    if lease and before is not None and _may_be_shared(self._view, lease):
+                        packed = self._with_same_end(before, operation, len(packed))
+                    elif lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
                         self._move_to_lease(lease, key, before, len(packed))
                 writes[key] = packed
                 if operation.prev and before is not None:
@@ -322,6 +329,15 @@ class _Run:
         moves = self._lease_moves = self._lease_moves or LeaseMoves(view.leases, view.get)
         lease = moves.write_for(key, before, -write.lease, HEADER_BYTES + len(write.value), revision)
         return _put_record(Put(key, write.value, lease), before, revision)
+
+    def _with_same_end(self, before: bytes, put: Put, size_bytes: int) -> bytes:
+        """Return the packed record of a put that names a shared lease. Raises `Refused`."""
+        lease = put.lease
+        if self._lease_moves is not None and int.from_bytes(before[RECORD_LEASE], "big") == lease:
+            lease = self._lease_moves.write_again(put.key, before, lease, size_bytes, self._revision)
+        else:
+            self._move_to_lease(lease, put.key, before, size_bytes)
+        return _put_record(Put(put.key, put.value, lease), before, self._revision)
 
     def _delete(self, delete: Delete) -> DeleteResult:
         deleted = 0

@@ -1,4 +1,7 @@
-"""Leases that are granted, kept alive, revoked or abandoned. Each has one record."""
+"""Leases that are granted, kept alive, revoked or abandoned. Each has one record.
+
+A record with a time to live is checked as a lease that nobody keeps or revokes.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ LAST_LOOKS, LAST_LOOK_EVERY_S = 30, 0.5
 
 class _Granted(Struct):
     name: str
-    id: int
+    id: int  # 0 for a record with a time to live
     key: bytes
 
 
@@ -45,15 +48,16 @@ class LeaseWorkload:
     async def _step(self, kv: Client, worker: int, chance: Random) -> None:
         kind = chance.random()
         if kind < 0.15 or not self._granted:
-            await self._grant(kv, worker, chance.choice(TTLS_S))
+            begin = self._put_with_ttl if kind < 0.04 else self._grant
+            await begin(kv, worker, chance.choice(TTLS_S))
             return
         lease = chance.choice(self._granted[-self._hot :])
-        if kind < 0.5:
+        if kind < 0.5 and lease.id:
             entry = self.history.begin(worker, Keep(lease.name))
             result = await noted(entry, kv.keep_lease(lease.id, timeout=self._timeout_s), answers=(GONE,))
             if result is not None:
                 entry.ok(GONE if isinstance(result, Refused) else None)
-        elif kind < 0.95:
+        elif kind < 0.95 or not lease.id:
             entry = self.history.begin(worker, Look(lease.name))
             record = await noted(entry, kv.range(lease.key, timeout=self._timeout_s))
             if record is not None and not isinstance(record, Refused):
@@ -77,6 +81,16 @@ class LeaseWorkload:
         put = await noted(entry, kv.put(lease.key, b"", lease=lease.id, timeout=self._timeout_s), answers=(GONE,))
         if put is not None:
             entry.ok(GONE if isinstance(put, Refused) else None)
+
+    async def _put_with_ttl(self, kv: Client, worker: int, ttl_s: float) -> None:
+        name = f"l{next(self._numbers)}"
+        record = _Granted(name, 0, self._prefix + name.encode())
+        entry = self.history.begin(worker, Grant(name, ttl_s))
+        result = await noted(entry, kv.put(record.key, b"", ttl=ttl_s, timeout=self._timeout_s))
+        if result is not None and not isinstance(result, Refused):
+            entry.ok()
+            self.history.begin(worker, Attach(name)).ok()
+            self._granted.append(record)
 
     async def finish(self, kv: Client) -> None:
         left = list(self._granted)

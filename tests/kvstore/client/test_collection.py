@@ -226,3 +226,38 @@ def test_the_blocking_forms_have_the_same_calls(name: str) -> None:
         return {call: list(inspect.signature(made).parameters) for call, made in found if not call.startswith("_")}
 
     assert calls(getattr(kvstore, f"Sync{name}")) == calls(getattr(kvstore, name))
+
+
+@pytest.mark.parametrize(
+    ("stored", "path"),
+    [
+        ('{"lines":[],"insured":false}', "insured"),
+        ('{"lines":[{"price":"1"},{"price":"2","tax":7}]}', r"lines\[1\].tax"),
+    ],
+)
+async def test_a_transaction_does_not_drop_the_fields_of_a_newer_class(kv: Client, stored: str, path: str) -> None:
+    parcels = kv.collection("parcels", Parcel)
+    await kv.put(parcels.key(1), stored)
+    await kv.put(parcels.key(2), '{"lines":[],"insured":null}')
+    async with kv.transaction() as txn:
+        mine = parcels.within(txn)
+        await mine.range()
+        mine.put(2, Parcel())
+        with pytest.raises(RecordMismatch, match=rf'"parcels", 1.*{path}'):
+            mine.put(1, Parcel())
+        mine.delete(1)
+        mine.put(1, Parcel())
+
+
+async def test_a_key_that_is_written_twice_is_named_readably(kv: Client) -> None:
+    balances = kv.collection("balances", int)
+    with pytest.raises(kvstore.Refused, match=r'\("balances", "ada"\)'):
+        await kv.txn(success=[balances.add_op("ada", -1), balances.add_op("ada", 1)])
+
+
+async def test_an_append_below_an_appended_key_writes_nothing(kv: Client) -> None:
+    posts = kv.collection("posts", str)
+    first = await posts.append("a post")
+    with pytest.raises(ValueError, match="last part"):
+        await posts.append("a comment", prefix=first)
+    assert [item.key async for item in posts.scan()] == [first]

@@ -62,6 +62,7 @@ ALSO_ENDING = [
     model.Txn((model.absent(b"k"),), (LEASED,)),
     model.Txn(success=(DELETE, PUT, ADD)),
     CHANGED,
+    model.Txn((model.present(b"k"),), (PUT,)),
 ]
 ONLY_ENDING = [
     DELETE,

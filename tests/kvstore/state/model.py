@@ -3,6 +3,7 @@ the real one with it. Also has helpers for all tests of the state."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -47,6 +48,7 @@ from kvstore.protocol.model import (
     Txn,
     TxnResult,
 )
+from kvstore.state.leases import SHARED_IDS
 
 TTL_MS = 60_000
 State = dict[bytes, Record]
@@ -109,6 +111,7 @@ class Model:
     def __init__(self) -> None:
         self.states: list[State] = [{}]  # revision -> content
         self._appended: list[bytes] = []  # by the request that runs
+        self._shared: dict[int, ModelLease] = {}  # the shared leases that it grants
         self.compacted = 0
         self.log_time_ms = 0
         self.members = b""
@@ -224,7 +227,7 @@ class Model:
 
     def operate(self, request: Any, write: bool = True) -> Any:
         before, state = self.now, dict(self.now)
-        self._appended = []
+        self._appended, self._shared = [], {}
         try:
             if isinstance(request, Txn):
                 writes_of(request)
@@ -233,6 +236,7 @@ class Model:
             return ErrorResult(refusal.code, "", refusal.operation)
         if state != before:
             assert write, "a read changed something"
+            self.leases |= self._shared
             self.states.append(state)
         return result
 
@@ -253,9 +257,12 @@ class Model:
             raise Refused("", code="duplicate_key")
         if isinstance(request, Put):
             old = state.get(request.key)
-            if request.lease:
-                self._check_lease(state, old, request.lease)
-            self._set(state, request.key, request.value, request.lease)
+            lease = request.lease
+            if lease < 0:
+                lease = self._shared_lease(state, request.key, -lease)
+            elif lease:
+                self._check_lease(state, old, lease)
+            self._set(state, request.key, request.value, lease)
             return PutResult(next_revision, old if request.prev else None)
         if isinstance(request, Add):
             old = state.get(request.key)
@@ -286,6 +293,18 @@ class Model:
             except Refused as refusal:
                 raise Refused("", code=refusal.code, operation=(position, *refusal.operation)) from None
         return TxnResult(self.revision + (state != before), succeeded, tuple(results))
+
+    def _shared_lease(self, state: State, key: bytes, ttl_ms: int) -> int:
+        """Return the lease for a record whose time to live is so short that its end is rounded to a second."""
+        end_s = math.ceil((self.log_time_ms + ttl_ms) / 1000)
+        for slots in (2**depth for depth in range(18)):
+            lease = SHARED_IDS.start + end_s * 2**18 + slots + (self.revision + 1) % slots
+            if lease not in self.leases:
+                self._shared[lease] = ModelLease(1000 * end_s - self.log_time_ms, 1000 * end_s)
+                return lease
+            if sum(record.lease == lease and record.key != key for record in state.values()) < model.LEASE_KEYS_MAX:
+                return lease
+        raise Refused("", code="lease_full")
 
     def _check_lease(self, state: State, old: Record | None, lease: int) -> None:
         if lease not in self.leases:

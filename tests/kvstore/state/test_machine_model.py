@@ -64,10 +64,11 @@ bounds = st.none() | st.sampled_from([-2, 0, 3, 100])
 ends = st.none() | st.just(b"") | keys
 
 LEASES = [1, 2, 3]
+TTLS = [-1_000, -30_000]  # as the `lease` of a write
 leases = st.sampled_from(LEASES)
-puts = st.builds(Put, keys, values, st.sampled_from([0, 0, 0, *LEASES]), st.booleans())
+puts = st.builds(Put, keys, values, st.sampled_from([0, 0, 0, *LEASES, *TTLS]), st.booleans())
 adds = st.builds(Add, keys, numbers, bounds, bounds)
-appends = st.builds(Append, keys, values, st.sampled_from([0, 0, *LEASES]))
+appends = st.builds(Append, keys, values, st.sampled_from([0, 0, *LEASES, *TTLS]))
 deletes = st.builds(Delete, keys, ends, st.booleans())
 ranges = st.builds(
     Range,
@@ -106,7 +107,7 @@ lease_requests = (
     | st.builds(RevokeLease, leases)
     | st.just(ExpireLeases())
 )
-leasing = transactions(st.builds(Put, keys, values, leases) | deletes)
+leasing = transactions(st.builds(Put, keys, values, leases | st.sampled_from(TTLS)) | deletes)
 steps_ms = st.sampled_from([-1000, 0, 1, 20_000, 61_000])
 
 RETENTION = mvcc.Retention(batches=64)  # a period has 4 batches

@@ -20,6 +20,7 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import leases
+from kvstore.state.access import NODE
 from kvstore.state.layout import HEADER_BYTES
 from tests.kvstore.state.model import Call, code_of
 from tests.kvstore.state.node import StateNode
@@ -79,6 +80,24 @@ def test_a_full_lease_is_followed_by_others(monkeypatch: pytest.MonkeyPatch, lim
     assert max(node.read(model.DescribeLease(lease)).key_count for lease in lease_ids(node)) == 8
     assert len(lease_ids(node)) < 100
     node.do(ExpireLeases(), at_ms=60_000)
+    assert (node.keys(), lease_ids(node)) == ([], ())
+
+
+@pytest.mark.parametrize("in_txn", [False, True])
+def test_a_record_can_grow_and_keep_its_end_although_others_fill_its_lease(
+    monkeypatch: pytest.MonkeyPatch, in_txn: bool
+) -> None:
+    monkeypatch.setattr(model, "LEASE_BYTES_MAX", 1000)
+    node = Setup()
+    node.sent(Put(b"order/1", b"", MINUTE), node.shop)
+    node.sent(Put(b"mail/1", bytes(800), MINUTE), node.mail)
+    (lease,) = lease_ids(node)
+    end_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
+    grown = Put(b"order/1", bytes(500), lease)
+    assert code_of(node.sent(Txn((), (grown,)) if in_txn else grown, node.shop)) == ""
+    node.do(Call(ExpireLeases(), actor=NODE), at_ms=end_ms - 1)
+    assert node.read(Range(b"order/1")).records[0].value == grown.value
+    node.do(Call(ExpireLeases(), actor=NODE), at_ms=end_ms)
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
