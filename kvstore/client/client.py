@@ -58,7 +58,7 @@ from kvstore.client.refusals import refused_key
 from kvstore.client.session import WriteCall
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.tls import ClientTls
-from kvstore.client.transaction import Transaction
+from kvstore.client.transaction import Transaction, check_not_in_function, in_function
 from kvstore.client.turns import Attempts, changed_key
 from kvstore.client.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
@@ -269,6 +269,7 @@ class Client:
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
+        check_not_in_function(self)
         return expect(await self._write(Put(key, value, lease_of(lease, ttl), prev), timeout), PutResult)
 
     async def delete(
@@ -285,6 +286,7 @@ class Client:
         All keys are deleted at the same moment. Raises `Refused` with the code `range_too_large` if there are more than
         25,000 records or 32 MiB: then delete the range in parts.
         """
+        check_not_in_function(self)
         return expect(await self._write(Delete(key, end, prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
@@ -293,6 +295,7 @@ class Client:
         An empty prefix raises `ValueError`. To delete all keys, call `delete("", "")`.
         """
         prefix = deleted_prefix(prefix)
+        check_not_in_function(self)
         return expect(await self._write(Delete(prefix, prefix_end(prefix), prev), timeout), DeleteResult)
 
     async def add(
@@ -319,6 +322,7 @@ class Client:
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is not None:
                 check_int(name, number)
+        check_not_in_function(self)
         return expect(await self._write(Add(key, delta, min, max), timeout), AddResult)
 
     async def append(
@@ -336,6 +340,7 @@ class Client:
 
         Raises `Refused` as `put` does, and with the code `record_exists` if somebody has put a record with that key.
         """
+        check_not_in_function(self)
         return expect(await self._write(Append(prefix, value, lease_of(lease, ttl)), timeout), AppendResult)
 
     async def txn(
@@ -905,7 +910,8 @@ class Client:
             await kv.run_transaction(order)
 
         `body` may run several times, up to `attempts`, so it must change nothing outside `txn`. If it raises an
-        exception, nothing is written.
+        exception, nothing is written. In `body`, this client's `put`, `add`, `append`, `delete`, `delete_prefix` and
+        `run_transaction` raise `RuntimeError`, also through a collection or a queue.
 
         After a conflict, the transaction waits for its turn: first come, first served, among all clients. During its
         turn, other writes of the keys that it read wait, for at most 2 seconds. `timeout` is for the waiting, and also
@@ -914,16 +920,18 @@ class Client:
         Raises `Conflict` if it got no turn in time or if all attempts failed, and `OutcomeUnknown` if nobody knows
         whether the commit took effect. After that it does not try again.
         """
+        check_not_in_function(self)
         tries = Attempts(self, attempts, timeout)
         try:
             while True:
                 txn = tries.begin()
                 try:
                     async with txn:
-                        result = body(txn)
-                        if not isawaitable(result):
-                            raise TypeError("run_transaction of an asyncio client: write `async def`, not `def`")
-                        return await result
+                        with in_function(self, txn):
+                            result = body(txn)
+                            if not isawaitable(result):
+                                raise TypeError("run_transaction of an asyncio client: write `async def`, not `def`")
+                            return await result
                 except Refused as error:
                     if not txn.conflicted:
                         raise

@@ -42,7 +42,7 @@ from kvstore.client.queue.typed import (
     TypedQueue,
 )
 from kvstore.client.queue.worker import LEASE_S
-from kvstore.client.transaction import Transaction
+from kvstore.client.transaction import Transaction, check_not_in_function, in_function
 from kvstore.client.turns import Attempts
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
@@ -467,6 +467,7 @@ class SyncClient:
         `body` is an ordinary function, and runs in the calling thread. `Client.run_transaction` says more.
         """
         thread = self._thread()
+        check_not_in_function(thread.client)
         tries = Attempts(thread.client, attempts, timeout)
 
         async def end_turn() -> None:
@@ -474,9 +475,10 @@ class SyncClient:
 
         try:
             while True:
-                txn = SyncTransaction(thread, tries.begin())
+                attempt = tries.begin()
+                txn = SyncTransaction(thread, attempt)
                 try:
-                    with txn:
+                    with txn, in_function(thread.client, attempt):
                         result = body(txn)
                         if inspect.iscoroutine(result):
                             result.close()  # it has not begun

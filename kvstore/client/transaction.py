@@ -25,7 +25,9 @@ an `add` needs no condition and has no conflicts.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from types import TracebackType
 from typing import NamedTuple
 
@@ -34,7 +36,7 @@ from msgspec.structs import replace
 from kvstore.client.arguments import bounds, check_int, checked_keys, deleted_prefix, lease_of
 from kvstore.client.blocks import AsyncBlock
 from kvstore.protocol.counter import combine, sum_after
-from kvstore.protocol.errors import Conflict, InternalError, Refused
+from kvstore.protocol.errors import Conflict, InternalError, KvError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     INT64_MAX,
@@ -85,6 +87,7 @@ class Transaction(AsyncBlock):
         "_points",
         "_ranges",
         "_read",
+        "_read_error",
         "_snapshot",
         "_state",
         "_timeout",
@@ -99,6 +102,7 @@ class Transaction(AsyncBlock):
         """`find_changed` finds the key that a `Conflict` names."""
         self._find_changed = find_changed
         self._read = read
+        self._read_error: KvError | None = None  # of the last read that has failed
         self._commit = commit
         self._timeout = timeout
         self._snapshot: int | None = None
@@ -334,9 +338,10 @@ class Transaction(AsyncBlock):
         at = Range(request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse)
         try:
             found = await self._read(at, self._timeout)
-        except Refused as refusal:
+        except KvError as error:
+            self._read_error = error
             # The store forgot R while the transaction ran. A new attempt may succeed, as after a conflict.
-            self.conflicted = revision > 0 and refusal.code == "revision_compacted"
+            self.conflicted = revision > 0 and error.code == "revision_compacted"
             raise
         if self._snapshot is None:
             self._snapshot = found.revision
@@ -393,6 +398,32 @@ class Transaction(AsyncBlock):
                 # With keys_only the value was not read, and nobody needs the sum.
                 by_key[key] = old if old is not None and keys_only else _as_added(write, old)
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
+
+
+# The client and the transaction whose function runs. Tasks that the function starts inherit it.
+_running: ContextVar[tuple[object, Transaction] | None] = ContextVar("transaction", default=None)
+
+
+@contextmanager
+def in_function(client: object, txn: Transaction) -> Iterator[None]:
+    """Mark a block as the function of a transaction, for `check_not_in_function`."""
+    token = _running.set((client, txn))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector has closed a coroutine, in another context
+            _running.reset(token)
+
+
+def check_not_in_function(client: object) -> None:
+    """Raise `RuntimeError` if the function of one of this client's transactions is the caller."""
+    running = _running.get()
+    if running is not None and running[0] is client and running[1]._state == "open":
+        raise RuntimeError(
+            "this call is in the function of a transaction, but would be no part of it, and would take effect again in "
+            "each attempt: write with `txn` or `.within(txn)`, and pass `txn` to other functions. If you mean to write "
+            "outside the transaction, use `kv.txn`"
+        )
 
 
 def _as_written(write: Put, old: Record | None) -> Record:

@@ -5,6 +5,9 @@ conflict, a client tells the leader what its transaction reads and writes (`Take
 
 Rules
 - Two turns clash if one writes what the other reads. A turn begins when all earlier ones that clash with it have ended.
+- A turn passes an earlier one that waits for another access key, unless it has to wait for those turns as well.
+  Otherwise one access key could hold up keys outside its rights, through a transaction that uses both. When the passed
+  turn is free, it waits only for those that have begun.
 - The client is told when the writes that came before its turn are applied. So its reads see them.
 - During a turn, a write of a key that the turn reads waits. It waits only for the turns that had begun when it came.
   The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first.
@@ -54,12 +57,13 @@ _Name = tuple[int, int, int]  # the actor, its session, and the number of a turn
 class _Waiter:
     """A turn or a write. `go` is called when the turns before it have ended."""
 
-    __slots__ = ("go", "is_turn", "waits_for")
+    __slots__ = ("go", "is_turn", "strangers", "waits_for")
 
     def __init__(self, go: Callable[[], None], *, is_turn: bool) -> None:
         self.go = go
         self.is_turn = is_turn
         self.waits_for: set[_Turn] = set()
+        self.strangers: set[_Turn] = set()  # those of `waits_for` that are of another access key; only for a turn
 
     def wait_for(self, turn: _Turn) -> None:
         self.waits_for.add(turn)
@@ -69,6 +73,7 @@ class _Waiter:
         for turn in self.waits_for:
             del turn.behind[self]
         self.waits_for.clear()
+        self.strangers.clear()
 
 
 class _Turn:
@@ -91,6 +96,11 @@ class _Turn:
         self.answer: Callable[[KvError | bool], None] | None = None  # until the client is told
         self.connection: ClientConnection | None = None
         self.share = (0, 0)  # the caller, and the bytes that it holds
+        self.is_out_of_order = False  # it has passed a turn with which it clashes, or such a turn has passed it
+        self.is_next = False  # it has begun, or waits only for turns that have begun, and none may pass it any more
+
+    def clashes(self, other: _Turn) -> bool:
+        return self.disturbs(other) or other.disturbs(self)
 
     def disturbs(self, other: _Turn) -> bool:
         """Return True if this turn writes what the other one reads."""
@@ -164,14 +174,18 @@ class Turns:
         self._turns_usage.add(caller, size_bytes)
         turn = _Turn(request, rights, actor, self._begin, Countdown(self._call_later))
         turn.answer, turn.connection, turn.share = answer, connection, (caller, size_bytes)
-        for earlier in self._turns.values():
-            if earlier.disturbs(turn) or turn.disturbs(earlier):
+        clashing = set(filter(turn.clashes, self._turns.values()))
+        for earlier in clashing:
+            if earlier.place.strangers <= clashing:
                 turn.place.wait_for(earlier)
+            else:
+                turn.is_out_of_order = earlier.is_out_of_order = True
+        turn.place.strangers = {earlier for earlier in turn.place.waits_for if earlier.name[0] != actor}
         self._turns[turn.name] = turn
+        if not turn.place.waits_for:
+            self._begin(turn)
         if turn.place.waits_for:
             turn.timer.start(request.wait_ms / 1000, self._end, [turn])
-        else:
-            self._begin(turn)
 
     def holds_back(self, write: codec.Write, mutation: model.Mutation, actor: int, go: Callable[[], None]) -> bool:
         """Return True if the write has to wait for a turn. Then `go` is called later, once."""
@@ -212,8 +226,15 @@ class Turns:
         self._end(list(self._turns.values()), error)
 
     def _begin(self, turn: _Turn) -> None:
-        """Begin a turn that waits for no other."""
+        """Begin a turn that waits for no other. If it is out of order, it may have to wait again."""
         if not self._is_open(turn):
+            return
+        others = self._turns.values() if turn.is_out_of_order else ()
+        rivals = [other for other in others if other.is_next and other is not turn and turn.clashes(other)]
+        turn.is_next = self.begun.issuperset(rivals)
+        for rival in rivals:
+            turn.place.wait_for(rival)
+        if rivals:
             return
         self.begun.add(turn)
         for key in turn.reads:
@@ -253,6 +274,7 @@ class Turns:
                         del self._readers[key]
             for waiter in turn.behind:
                 waiter.waits_for.remove(turn)
+                waiter.strangers.discard(turn)
                 if not waiter.waits_for:
                     free.append(waiter)
             turn.behind.clear()

@@ -15,11 +15,14 @@ from typing import Final
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transaction import Transaction
+from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import Compare, Delete, Operation, Put, PutResult, Record, TxnResult, unchanged
 
 # Of the results that one worker has under way. The store applies them in about 0.2 s.
 _OPERATIONS_MAX: Final = 8192
 INTERRUPTED: Final = "interrupted"
+DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
+_CODE_CHARS_MAX: Final = 100  # a job and its dead letter have a code each, and must still fit into a record
 
 
 class Ending(StrEnum):
@@ -32,21 +35,36 @@ class Ending(StrEnum):
 
 
 class Again(Exception):
-    """Raised by a handler: try the job again, after `after_s` or the usual pause. `code` is stable and says why."""
+    """Raised by a handler: try the job again, after `after_s` or the usual pause. `code` is stable and says why.
+
+    Raises `TypeError` if `code` is not text, and `ValueError` unless `after_s` is at most 100 years.
+    """
 
     def __init__(self, code: str, after_s: float | None = None) -> None:
         super().__init__(code)
-        self.code = code
-        self.after_s = after_s
+        if after_s is not None and not -DELAY_MAX_S <= after_s <= DELAY_MAX_S:
+            raise ValueError(f"after_s must be seconds from now, at most 100 years, not {after_s}")
+        self.code = _storable("code", code)[:_CODE_CHARS_MAX]
+        self.after_s = after_s and max(after_s, 0.0)
 
 
 class Park(Exception):
-    """Raised by a handler: no further attempt will help, so a person has to look at the job."""
+    """Raised by a handler: no further attempt will help, so a person has to look at the job.
+
+    Raises `TypeError` if `code` or `detail` is not text.
+    """
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(f"{detail} [{code}]")
-        self.code = code
-        self.detail = detail
+        self.code = _storable("code", code)[:_CODE_CHARS_MAX]
+        self.detail = _storable("detail", detail)
+
+
+def _storable(name: str, text: str) -> str:
+    """Return text that a job's record can hold. With anything else, the job could not be stored or read again."""
+    if not isinstance(text, str):
+        raise TypeError(f"{name} must be text, not {type(text).__name__}")
+    return text.encode(errors="replace").decode()
 
 
 class JobLost(Exception):
@@ -157,7 +175,14 @@ class JobRun:
             txn.delete(self.key)
             if self._mark is not None:
                 txn.delete(self._mark)
-            await body(txn)
+            try:
+                await body(txn)
+            except KvError as error:
+                # Only the transaction's own reads prove an outage. A lock that is held, or another cluster that is
+                # away, must count as a failure. Otherwise a few such jobs would keep all places of the worker for ever.
+                if error is txn._read_error or (isinstance(error, Refused) and not error.is_passing):
+                    raise
+                raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
 
         await store.run_transaction(with_the_end)
         self.is_ended = True

@@ -10,6 +10,8 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial
 from queue import SimpleQueue
 
 
@@ -37,7 +39,7 @@ class HandlerThreads:
     async def call(self, work: Callable[[], None]) -> None:
         """Wait for a free thread, and call `work` in it. If this is cancelled after `work` began, it runs on."""
         done: Future[None] = Future()
-        self._calls.put((work, done))
+        self._calls.put((partial(copy_context().run, work), done))
         await asyncio.wrap_future(done)
 
     def _serve(self) -> None:

@@ -15,7 +15,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from kvstore.client.queue.attempts import JobRun, Park
+from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.worker import LEASE_S, Worker
@@ -31,7 +31,6 @@ T = TypeVar("T")
 HANDLERS_AT_ONCE: Final = 16
 # A dead letter is one record. It has the value, the other fields of the job, and a detail of at most 12,000 bytes.
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
-_DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
 _KIND: Final = "job"
 
 
@@ -88,7 +87,7 @@ class QueueLayout(Generic[T]):
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
         """Return the id and the write of a new job. Raises like `TypedQueue.put`."""
-        if not 0 <= delay_s <= _DELAY_MAX_S:
+        if not 0 <= delay_s <= DELAY_MAX_S:
             raise ValueError(f"delay_s must be seconds from now, from 0 to 100 years, not {delay_s}")
         data = self._values.encode(self.queue.prefix, value)
         if len(data) > _VALUE_BYTES_MAX:

@@ -177,7 +177,7 @@ async def test_collections_take_part_in_both_kinds_of_transactions(kv: Client) -
     async def cancel(txn: kvstore.Transaction) -> None:
         attempts.append([each.value for each in await orders.within(txn).range()])
         if len(attempts) == 1:
-            await orders.put(1, Order("grace", 1))
+            await kv.txn(success=[orders.put_op(1, Order("grace", 1))])
         orders.within(txn).delete(1)
         stock.within(txn).add("cup", 1)
         log.within(txn).append("cancelled", prefix="cup")

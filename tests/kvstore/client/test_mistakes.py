@@ -113,3 +113,45 @@ def test_200_threads_transfer_between_two_accounts_and_a_closed_watch_ends(tmp_p
             list(pool.map(lambda _: kv.run_transaction(transfer), range(200)))
         assert reader.result(PATIENCE_S) == []
         assert [record.value for record in kv.scan()] == [b"-200", b"200"]
+
+
+async def test_a_write_beside_the_transaction_raises_in_its_function(kv: Client) -> None:
+    has_ended = asyncio.Event()
+
+    async def later() -> None:
+        await has_ended.wait()
+        await kv.put("later", "")
+
+    async def body(txn: kvstore.Transaction) -> asyncio.Task[None]:
+        for stray in (
+            kv.collection("orders", int).put(1, 1),
+            kv.queue("jobs", int).put(1),
+            kv.add("a", 1),
+            kv.append("a", ""),
+            kv.delete("a"),
+            kv.delete_prefix("a"),
+            kv.run_transaction(body),
+        ):
+            with pytest.raises(RuntimeError, match="no part of it"):
+                await asyncio.ensure_future(stray)
+        async with kv.lock("lock"):
+            await kv.txn(success=[Put("meant", "")])
+        return asyncio.create_task(later())
+
+    task = await kv.run_transaction(body)
+    has_ended.set()
+    await task
+    assert [record.key async for record in kv.scan()] == [b"later", b"meant"]
+
+
+def test_a_write_beside_the_transaction_raises_only_in_its_thread(tmp_path: Path) -> None:
+    def body(txn: SyncTransaction) -> None:
+        pool.submit(kv.put, "other", "").result()
+        with pytest.raises(RuntimeError, match="no part of it"):
+            kv.put("a", "")
+        with pytest.raises(RuntimeError, match="no part of it"):
+            kv.run_transaction(body)
+
+    with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv, ThreadPoolExecutor(1) as pool:
+        kv.run_transaction(body)
+        assert [record.key for record in kv.scan()] == [b"other"]

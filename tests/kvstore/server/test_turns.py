@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from kvstore import Client, Conflict, Transaction
+from kvstore import Add, Client, Conflict, Delete, Transaction
 from kvstore.client.turns import HOLD_S_MIN, Attempts
 from kvstore.protocol.turns import EndTurn, TakeTurn
 from tests.kvstore.server.test_relay import NAMES, SECRET, Cluster, running
@@ -54,7 +54,7 @@ async def transfer(kv: Client, pause: Callable[[int], Awaitable[object]] | None 
 async def hang_in_turn(kv: Client, other: Client, has_turn: asyncio.Event) -> None:
     async def pause(attempt: int) -> None:
         if attempt == 1:
-            await other.add(A, 0)
+            await other.txn(success=[Add(A, 0)])
         else:
             has_turn.set()
             await asyncio.sleep(3600)
@@ -135,7 +135,7 @@ def test_a_transaction_that_gets_no_turn_in_time_names_its_key(cluster: Cluster)
     async def loses(txn: Transaction) -> None:
         await txn.get("other")
         await txn.get(A)
-        await kv.delete(A, B)  # does not wait for a turn
+        await kv.txn(success=[Delete(A, B)])  # does not wait for a turn
         txn.put("other", "")  # the holder does not read this, but writes A
 
     kv = cluster.client(*NAMES)
@@ -165,5 +165,32 @@ def test_a_key_that_may_only_read_delays_no_write(cluster: Cluster) -> None:
         await admin.put(A, "1")
         assert cluster.time.monotonic() - began < 0.1
         await reader._answer(attempts._send(EndTurn(1, 1), 5))
+
+    cluster.do(use())
+
+
+def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluster: Cluster) -> None:
+    async def use() -> None:
+        await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
+        admin, eve = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="eve")
+        await admin.access_add("eve", read=["eve"], write=["eve"], secret=SECRET)
+
+        def ask(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
+            call = Attempts(kv, 1, None)._send(TakeTurn(session, 1, keys, (), keys, 60_000, 2000), 60)
+            return asyncio.ensure_future(kv._answer(call))
+
+        hoarded = [ask(eve, session, b"eve") for session in range(4)]
+        await asyncio.sleep(0.1)
+        with_eve = ask(admin, 1, b"eve", A)
+        await asyncio.sleep(0.1)
+        began = cluster.time.monotonic()
+        assert max(await asyncio.gather(*(transfer(admin) for _ in range(20)))) == 2
+        assert cluster.time.monotonic() - began < 1
+        await asyncio.gather(*hoarded[:-1])
+        await asyncio.sleep(3)
+        await ask(admin, 2, A)  # passes as well, and still has its turn when those of eve are over
+        await asyncio.sleep(1.5)
+        assert not with_eve.done()
+        await asyncio.gather(with_eve, *hoarded)
 
     cluster.do(use())

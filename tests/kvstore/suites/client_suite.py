@@ -593,7 +593,7 @@ class ClientSuite:
             tries += 1
             key = p + b"%d" % tries  # a turn is for the keys of the last attempt
             await txn.get(key)
-            await kv.put(key, b"other")
+            await kv.txn(success=[Put(key, b"other")])
             txn.put(key, b"mine")
 
         async with refused("conflict"):

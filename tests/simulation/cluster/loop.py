@@ -40,6 +40,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._threads: list[TurnTaking] = []
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
+        if context is not None:  # each task has its own context variables
+            return self._post(0.0, context.run, callback, *args)
         return self._post(0.0, callback, *args)
 
     def call_later(

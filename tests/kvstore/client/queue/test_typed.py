@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -86,7 +87,7 @@ async def test_a_handler_that_has_lost_its_job_or_partition_writes_nothing(store
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         calls.append(job.value)
         txn.add("effects", 1)
-        await store.delete_prefix(f"q/{lost}")
+        await store.txn(success=[kvstore.Delete(f"q/{lost}", f"q/{lost}~")])
 
     await queue.put(1)
     (record,) = (await store.range(prefix="q/job/")).records
@@ -168,6 +169,8 @@ def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: P
         txn.add("effects", 1)
         if job.value == "exit":
             raise SystemExit
+        if job.value == "writes outside":
+            queue.put("meet")
         if job.value == "stop":
             raise StopIteration
         if job.value == "forgets to await":
@@ -178,14 +181,59 @@ def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: P
     with kvstore.open_embedded_sync(tmp_path) as kv:
         queue = kv.queue("jobs", str, attempts_max=1)
         with kv.transaction() as txn:
-            for value in ("meet", "meet", "exit", "stop", "forgets to await"):
+            for value in ("meet", "meet", "exit", "stop", "forgets to await", "writes outside"):
                 queue.within(txn).put(value)
         with kv.watch(prefix=("jobs",)) as changes:
             worker = threading.Thread(target=queue.work, args=[handler], daemon=True)
             worker.start()
-            while queue.counts() != (0, 0, 3):
+            while queue.counts() != (0, 0, 4):
                 next(changes)
-        assert {letter.value for letter in queue.dead_letters()} == {"exit", "stop", "forgets to await"}
+        assert {letter.value for letter in queue.dead_letters()} == {
+            "exit",
+            "stop",
+            "forgets to await",
+            "writes outside",
+        }
         assert [record.text for record in kv.scan(prefix="effects")] == ["2"]
     worker.join(PATIENCE_S)
     assert not worker.is_alive()
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        lambda: kvstore.LockHeld("others hold it"),
+        lambda: kvstore.Unavailable("another cluster is away"),
+        lambda: kvstore.RevisionCompacted("the job names an old revision"),
+        lambda: kvstore.Again(cast(str, 30)),
+        lambda: kvstore.Again("busy", after_s=math.inf),
+        lambda: kvstore.Park(cast(str, 404), "not found"),
+        lambda: kvstore.Park("failed", cast(str, OSError())),
+        lambda: kvstore.Park("x" * VALUE_BYTES_MAX, "the file \udcff"),
+    ],
+)
+async def test_every_failure_of_a_handler_ends_in_a_whole_dead_letter(store: kvstore.Client, failure: Any) -> None:
+    async def handler(txn: Transaction, job: TypedJob[str]) -> None:
+        raise failure()
+
+    queue = store.queue("jobs", str, attempts_max=2, pause_min_s=0)
+    await queue.put("poison")
+    async with working(queue, handler):
+        await counts_become(queue, 0, 0, 1)
+    assert [letter.value async for letter in queue.dead_letters()] == ["poison"]
+
+
+async def test_a_failed_read_of_the_transaction_is_no_failed_attempt(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def away(*_: object) -> None:
+        monkeypatch.setattr(store, "_transaction_read", read)
+        raise kvstore.Unavailable("no leader")
+
+    read = store._transaction_read
+    monkeypatch.setattr(store, "_transaction_read", away)
+    monkeypatch.setattr("kvstore.client.queue.dispatch.PAUSE_S", 0.001)
+    queue = store.queue("jobs", str, attempts_max=1)
+    await queue.put("")
+    async with working(queue, lambda txn, job: txn.get("a")):
+        await counts_become(queue, 0, 0, 0)
