@@ -542,9 +542,8 @@ class Client:
     ) -> TypedQueue[Any]:
         """Return the durable queue `name`, whose jobs are values of the type `kind`. This sends nothing.
 
-            mails = kv.queue("mails", Mail)
-            await mails.put(Mail("ada@example.com"), delay_s=60)
-            await mails.work(send)
+            mails = kv.queue("mails", str)
+            await mails.put("ada@example.com", delay_s=60)
 
         - `name`: its records are below the prefix `("mails",)`, or below `name` itself if that is a tuple or bytes.
           Keep no other records there, also no collection.
