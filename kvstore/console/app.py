@@ -5,6 +5,8 @@ Rules
 - A request must name this console in `Host`. Otherwise a stranger's site could give its own name our address (DNS
   rebinding), and its scripts could read the pages.
 - A form must come from this console, by its `Origin`. Only signing in and out are forms: no page changes a record.
+- A browser sends a cookie to every port of its host. So the token of a session has two parts: one is the folder in the
+  addresses of its pages, and the other is a cookie for only this folder. A server on another port gets neither.
 - Pages load only the files in `static/`, cannot be framed, and are never cached.
 - As soon as a node refuses the access key of a session, the session ends.
 """
@@ -39,9 +41,11 @@ _FORM_BYTES_MAX: Final = 4096  # a name and a secret have at most 320 characters
 _LINE_BYTES_MAX: Final = 64 * 1024  # an address may have two keys of 4 KiB, with up to 8 characters for a byte
 _SWEEP_S: Final = 60.0  # after this time at the latest, the secret of an expired session is dropped
 _SHUTDOWN_S: Final = 1.0  # no request changes anything, so none is worth a longer wait
+_COOKIE: Final = "kvstore-console"
+_FOLDER_CHARACTERS: Final = 16  # 96 bits of the token. The cookie has the other 160
 _HERE: Final = Path(__file__).parent
 _STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
-_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::([0-9]{1,5}))?")
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
@@ -85,9 +89,11 @@ class _Console:
         app.on_response_prepare.append(_add_headers)
         app.router.add_get("/sign-in", self._show_sign_in)
         app.router.add_post("/sign-in", self._sign_in)
-        app.router.add_post("/sign-out", self._sign_out)
+        folder = f"/{{folder:[A-Za-z0-9_-]{{{_FOLDER_CHARACTERS}}}}}"
+        app.router.add_post(f"{folder}/sign-out", self._sign_out)
         for path, page in PAGES.items():
-            app.router.add_get(path, partial(self._show, page), allow_head=False)
+            app.router.add_get(path, _to_sign_in)
+            app.router.add_get(folder + path, partial(self._show, page), allow_head=False)
         for name, content_type in _STATIC.items():
             app.router.add_get(f"/{name}", partial(_static, (_HERE / "static" / name).read_bytes(), content_type))
         return app
@@ -113,9 +119,9 @@ class _Console:
         return True
 
     async def _show(self, page: Page, request: web.Request) -> web.Response:
-        session = self._session(request)
+        session = self._sessions.use(_token(request))
         if session is None:
-            return _redirect("/sign-in")
+            return _redirect("/sign-in?ended" if _COOKIE in request.cookies else "/sign-in")
         if session.requests >= REQUESTS_OF_SESSION_MAX:
             return web.Response(status=429, text="Too many of your pages are loading. Try again in a moment.\n")
         session.requests += 1
@@ -130,15 +136,16 @@ class _Console:
             session.requests -= 1
         if isinstance(values, web.Response):
             return values
-        values |= {"session": session, "cluster": visit.cluster, "query": request.query, "path": request.path}
+        path = request.path.rpartition("/")[2] or "./"
+        values |= {"session": session, "cluster": visit.cluster, "query": request.query, "path": path}
         return self._render(page.template, error, **values)
 
     def _end(self, session: Session) -> web.Response:
         self._sessions.end(session)
-        return _redirect("/sign-in")
+        return _redirect("/sign-in?ended")
 
     async def _show_sign_in(self, request: web.Request, error: KvError | None = None) -> web.Response:
-        has_ended = _cookie_name(request) in request.cookies and self._session(request) is None
+        has_ended = "ended" in request.query
         return self._render("sign_in.html", error, session=None, has_guests=self._has_guests, has_ended=has_ended)
 
     async def _sign_in(self, request: web.Request) -> web.Response:
@@ -148,20 +155,17 @@ class _Console:
             token = await self._sessions.sign_in(key, request.remote or "::")
         except KvError as error:
             return await self._show_sign_in(request, error)
-        self._sessions.end(self._session(request))
-        response = _redirect("/")
+        folder, cookie = f"/{token[:_FOLDER_CHARACTERS]}/", token[_FOLDER_CHARACTERS:]
+        response = _redirect(folder)
         is_secure = request.headers["Origin"].startswith("https:")  # also behind a proxy that does the TLS
-        response.set_cookie(_cookie_name(request), token, httponly=True, samesite="Strict", secure=is_secure)
+        response.set_cookie(_COOKIE, cookie, path=folder, httponly=True, samesite="Strict", secure=is_secure)
         return response
 
     async def _sign_out(self, request: web.Request) -> web.Response:
-        self._sessions.end(self._session(request))
+        self._sessions.end(self._sessions.use(_token(request)))
         response = _redirect("/sign-in")
-        response.del_cookie(_cookie_name(request))
+        response.del_cookie(_COOKIE, path=f"/{request.match_info['folder']}/")
         return response
-
-    def _session(self, request: web.Request) -> Session | None:
-        return self._sessions.use(request.cookies.get(_cookie_name(request), ""))
 
     def _render(self, template: str, error: KvError | None, **values: Any) -> web.Response:
         page = self._templates.get_template(template).render(values, error=error)
@@ -176,11 +180,12 @@ def _status_of(error: KvError | None) -> int:
     return {"unauthenticated": 403, "access_denied": 403, "overloaded": 429}.get(error.code, usual)
 
 
-def _cookie_name(request: web.Request) -> str:
-    """Return a name with the port in it. A browser has the same cookies for all ports, and so for two consoles."""
-    named = _HOST.fullmatch(request.host.lower())
-    assert named is not None, "`_check` has refused all others"
-    return f"kvstore-console-{named[3] or 'default'}"
+def _token(request: web.Request) -> str:
+    return request.match_info["folder"] + request.cookies.get(_COOKIE, "")
+
+
+async def _to_sign_in(request: web.Request) -> web.Response:
+    return _redirect("/sign-in")
 
 
 def _redirect(path: str) -> web.Response:

@@ -19,7 +19,7 @@ function update(old, fresh) {
 
 async function refresh() {
   const answer = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (answer.redirected) return location.replace("/sign-in");
+  if (answer.redirected) return location.replace(answer.url);
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
   update(document.getElementById("content"), page.getElementById("content"));
 }

@@ -51,9 +51,19 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
         await visitor.waits_for("Your session has ended")
 
         await visitor.sign_in(ADMIN)
-        (cookie,) = visitor.session.cookie_jar
+        (cookie,) = (one for one in visitor.session.cookie_jar if one["path"].startswith(visitor.folder))
         await visitor.open("/sign-out", {})
         assert not (await visitor.open("/", Cookie=f"{cookie.key}={cookie.value}")).is_signed_in
+
+
+async def test_a_server_on_another_port_gets_nothing_of_a_session(tmp_path: Path) -> None:
+    async with one_node(tmp_path) as cluster, console(cluster.address) as url, visiting(url) as visitor:
+        await visitor.sign_in("")
+        assert not visitor.session.cookie_jar.filter_cookies(visitor.answer.url.with_port(8000).with_path("/"))
+        (cookie,) = visitor.session.cookie_jar
+        async with visiting(url) as thief:
+            for thief.folder, stolen in ((visitor.folder, ""), ("", cookie.value), ("/" + "a" * 16, cookie.value)):
+                assert not (await thief.open("/", Cookie=f"{cookie.key}={stolen}")).is_signed_in
 
 
 async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:

@@ -47,8 +47,10 @@ async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatc
         await page.keyboard.press("Enter")
         await expect(page.locator("#health")).to_contain_text("All nodes are up")
         await check(with_axe=True)
+        overview = page.url
+        assert await page.context.cookies("http://127.0.0.1:8000/") == []
         for path in ("members", "events", "slowest", "sizes", "keys"):
-            await page.goto(f"{url}/{path}")
+            await page.goto(overview + path)
             await check()
         await page.set_viewport_size(WIDE)
         await page.emulate_media(color_scheme="light")
@@ -59,7 +61,7 @@ async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatc
         await page.get_by_role("link", name='("orders", 7)').click()
         await expect(page.locator("#value")).to_contain_text('"note": "<img src=x')
 
-        await page.goto(url)
+        await page.get_by_role("link", name="Overview").click()
         await ops.note_backup(1, age_s=3 * 3600 + 60)
         await expect(page.locator("#backup")).to_have_text("3 h ago")
         await ops.access_remove("ada")

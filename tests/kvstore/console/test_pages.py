@@ -30,7 +30,7 @@ async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monke
         for first, keys in (("/keys", KEYS), ("/keys?reverse=1", KEYS[::-1])):
             await visitor.open(first)
             for key in keys:
-                assert [one["href"] for one in visitor.page.select("tbody a")] == [link("/record", key=key)]
+                assert [one["href"] for one in visitor.page.select("tbody a")] == [link("record", key=key)]
                 assert not visitor.page.select("script")
                 if key != keys[-1]:
                     await visitor.follow("[rel=next]")

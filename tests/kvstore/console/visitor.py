@@ -34,23 +34,27 @@ def console(endpoints: str, **options: Any) -> AbstractAsyncContextManager[str]:
 
 
 class Visitor:
-    """`answer` and `page` are the last ones."""
+    """`answer` and `page` are the last ones. `folder` is that of the last session."""
 
     def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
-        self.url, self.session = url, session
+        self.url, self.session, self.folder = url, session, ""
 
     async def open(self, path: str, form: dict[str, str] | None = None, **headers: str) -> Visitor:
         method, headers = ("GET", headers) if form is None else ("POST", {"Origin": self.url, **headers})
-        async with self.session.request(method, self.url + path, data=form, headers=headers) as self.answer:
+        address = self.url + (path if path == "/sign-in" else self.folder + path)
+        async with self.session.request(method, address, data=form, headers=headers) as self.answer:
             self.body = await self.answer.read()
         self.page = BeautifulSoup(self.body if self.answer.content_type == "text/html" else "", "html.parser")
         return self
 
     async def sign_in(self, key: str) -> Visitor:
-        return await self.open("/sign-in", {"key": key} if key else {"guest": "yes"})
+        await self.open("/sign-in", {"key": key} if key else {"guest": "yes"})
+        if self.is_signed_in:
+            self.folder = self.answer.url.path.rstrip("/")
+        return self
 
     async def follow(self, selector: str) -> Visitor:
-        return await self.open(str(self.page.select(selector)[0]["href"]))
+        return await self.open(f"/{self.page.select(selector)[0]['href']}")
 
     async def waits_for(self, text: str, path: str = "/") -> Visitor:
         async with asyncio.timeout(PATIENCE_S):
