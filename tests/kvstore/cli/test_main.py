@@ -191,7 +191,7 @@ def test_every_code_has_its_family_s_exit_code() -> None:
     families = {Refused: 1, Unavailable: 3, OutcomeUnknown: 4, StartupError: 5, InternalError: 70}
     for code in CODES:
         error = error_for(code, "message")
-        assert exit_code(error) == families[type(error)]
+        assert [exit_code(error)] == [wanted for family, wanted in families.items() if isinstance(error, family)]
 
 
 def test_an_error_is_shown_with_its_code_and_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:

@@ -38,7 +38,7 @@ async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monke
         for key in KEYS:
             await visitor.open(link("/record", key=key))
             assert (visitor.texts("#key, #value"), visitor.page.select("script")) == ([show_key(key), SCRIPT], [])
-        await visitor.follow("[href^='/download']")
+        await visitor.follow("[href^='download']")
         assert (visitor.body, visitor.answer.content_type) == (SCRIPT.encode(), "application/octet-stream")
 
         await visitor.open("/sizes")
