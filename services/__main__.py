@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 from importlib import import_module
 from typing import Final
 
-from services.shared.installed import missing_packages_explained
+from services.shared.installed import missing_packages_explained, quick_imports
 
 with missing_packages_explained():
     import click
@@ -28,13 +27,8 @@ class _Lazy(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         package, name = _COMMANDS[cmd_name]
-        # Modules live as long as the process. To look for garbage among them would make the start a quarter longer.
-        gc.disable()
-        try:
+        with quick_imports():
             module = import_module(f"services.{package}.command")
-        finally:
-            gc.freeze()
-            gc.enable()
         command: click.Command = getattr(module, name.replace("-", "_"))
         return command
 

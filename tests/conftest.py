@@ -12,7 +12,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import engine
 
-from kvstore.cli.serve import GC_THRESHOLDS
+from kvstore.cli import GC_THRESHOLDS
 from tests.environment import SECRETS
 from tests.loops import CheckedLoop, IdleClockLoop
 
@@ -27,6 +27,8 @@ engine.MAX_SHRINKING_SECONDS = 10
 hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False)
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
+# No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
+os.environ["SSL_CERT_FILE"] = os.devnull
 # These helpers contain assertions, and pytest must show the compared values.
 pytest.register_assert_rewrite("tests.kvstore.state.access_rights", "tests.services.orders")
 

@@ -1,1 +1,5 @@
 """The `kvstore` command."""
+
+# Fewer garbage collections. Imports leave hardly any garbage. Almost no object on a node's hot path is cyclic, and the
+# collector does not track messages and answers at all.
+GC_THRESHOLDS = (20_000, 50, 100)

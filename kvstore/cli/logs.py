@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, TextIO, cast
 
 from kvstore.system.env import Log
@@ -35,7 +36,8 @@ class LossyStream:
 def server_log(node: str, log_format: str, level: str) -> Log:
     """Return a log that adds the node's name to every line. With `auto`, the format is `console` on a terminal,
     otherwise `json`."""
-    import structlog  # slow to import, and only nodes need it
+    with _without_rich():
+        import structlog  # slow to import, and only nodes need it
 
     is_terminal = sys.stderr.isatty()
     renderer: structlog.typing.Processor
@@ -56,3 +58,15 @@ def server_log(node: str, log_format: str, level: str) -> Log:
         node=node,
     )
     return log
+
+
+@contextmanager
+def _without_rich() -> Iterator[None]:
+    """Hide the package rich in this block. structlog would load it for tracebacks in colour, which this log does not
+    have. That would make the start of a node a fifth longer."""
+    hidden = sys.modules.setdefault("rich", None) is None  # type: ignore[arg-type]
+    try:
+        yield
+    finally:
+        if hidden:
+            del sys.modules["rich"]

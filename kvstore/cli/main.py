@@ -18,6 +18,7 @@ Results go to standard output. Errors, advice and progress go to standard error.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import io
 import os
@@ -27,6 +28,7 @@ from typing import NoReturn
 
 import click
 
+from kvstore.cli import GC_THRESHOLDS
 from kvstore.cli.options import refuse_broken_text
 from kvstore.cli.text import (
     INTERNAL,
@@ -241,7 +243,9 @@ def main() -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # the locale may not know every character
+    gc.set_threshold(*GC_THRESHOLDS)
     code = run()
+    gc.freeze()  # otherwise Python would search all modules for garbage at its end
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()

@@ -19,6 +19,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
+from kvstore.cli import GC_THRESHOLDS
 from kvstore.protocol.errors import KvError
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
@@ -28,9 +29,6 @@ from kvstore.system.env import Environment, Log, LoopScheduler, system_environme
 # A thread that has finished a sync must soon get the interpreter, although the loop is busy. With Python's default of 5
 # ms it waited 10 ms. With this value it waits 0.3 ms.
 SWITCH_INTERVAL_S = 0.0001
-# Fewer garbage collections. Almost no object on the hot path is cyclic, and the collector does not track messages and
-# answers at all. `_freeze` excludes the objects that live as long as the process.
-GC_THRESHOLDS = (20_000, 50, 100)
 
 EnvironmentFactory = Callable[[asyncio.AbstractEventLoop], Environment]
 WhenServing = Callable[[ServerNode], Awaitable[None]]

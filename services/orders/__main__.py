@@ -1,9 +1,10 @@
 """`python -m services.orders`: see command.py."""
 
-from services.shared.installed import missing_packages_explained
+from services.shared.installed import missing_packages_explained, quick_imports
 
 if __name__ == "__main__":
     with missing_packages_explained():
-        from services.orders.command import main
+        with quick_imports():
+            from services.orders.command import main
 
         main()

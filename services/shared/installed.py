@@ -1,10 +1,16 @@
-"""Says what to type if a package of the shop is missing. This module needs none of them."""
+"""Loads the packages of the shop quickly, and says what to type if one is missing. This module needs none of them."""
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
+
+# With Python's defaults, the garbage collector ran after every 18 orders, and took a tenth of the service's time. Few
+# objects of a request are cyclic.
+GC_THRESHOLDS: Final = (20_000, 50, 100)
 
 
 @contextmanager
@@ -20,3 +26,22 @@ def missing_packages_explained() -> Iterator[None]:
             "run`, type: .venv/bin/python -m services. To install it for this Python, type: pip install --editable "
             "'.[shop]'"
         )
+
+
+@contextmanager
+def quick_imports() -> Iterator[None]:
+    """Make the imports of a command in this block quicker. Afterwards, garbage is collected as in a service."""
+    gc.disable()  # modules live as long as the process, so there is little garbage among them
+    try:
+        if "rich" not in sys.modules:
+            # structlog would load rich and Pygments, for tracebacks in colour. Our logs have none.
+            sys.modules["rich"] = None  # type: ignore[assignment]
+            try:
+                import structlog  # noqa: F401
+            finally:
+                del sys.modules["rich"]
+        yield
+    finally:
+        gc.freeze()
+        gc.set_threshold(*GC_THRESHOLDS)  # the command imports more later
+        gc.enable()

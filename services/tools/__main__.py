@@ -1,9 +1,10 @@
 """`python -m services.tools`: see command.py."""
 
-from services.shared.installed import missing_packages_explained
+from services.shared.installed import missing_packages_explained, quick_imports
 
 if __name__ == "__main__":
     with missing_packages_explained():
-        from services.tools.command import main
+        with quick_imports():
+            from services.tools.command import main
 
         main()

@@ -3,9 +3,7 @@ request takes effect again."""
 
 from __future__ import annotations
 
-import sys
-
-from kvstore.cli.main import run
+from kvstore.cli import main as command
 from kvstore.protocol.codec import BatchItem
 from kvstore.state.sessions import Session, Sessions
 
@@ -21,4 +19,4 @@ def _admit_anew(self: Sessions, item: BatchItem, owner: int, has_share: bool) ->
 
 if __name__ == "__main__":
     Sessions.admit = _admit_anew  # type: ignore[method-assign]
-    sys.exit(run())
+    command.main()

@@ -8,11 +8,10 @@ time it needs a snapshot.
 
 from __future__ import annotations
 
-import sys
 from types import ModuleType
 from typing import Any, NoReturn
 
-from kvstore.cli.main import run
+from kvstore.cli import main as command
 from kvstore.raft import flush
 from kvstore.raft import node as raft_node
 from kvstore.raft.log.wal import Wal
@@ -48,7 +47,7 @@ def _replace(module: ModuleType, name: str, value: object) -> None:
 
 def main() -> NoReturn:
     use_small_limits(COMMAND_LOG_TAIL_BYTES)
-    sys.exit(run())
+    command.main()
 
 
 if __name__ == "__main__":

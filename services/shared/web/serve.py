@@ -32,6 +32,7 @@ from aiohttp import web
 from msgspec import Struct
 
 import kvstore
+from services.shared.installed import GC_THRESHOLDS
 from services.shared.store.clocks import clock_compared
 from services.shared.store.connecting import connect_service
 from services.shared.web.app import METRICS, NEEDED_STORE, operators_app
@@ -47,9 +48,6 @@ BACKLOG: Final = 1024  # after a change of the store's leader, many clients conn
 # uvloop accepts one connection in a turn of the loop for each descriptor of a socket. The turns of a busy service take
 # 20 ms and more, so with one descriptor a full backlog would wait for 20 s. With these it waits for about a second.
 ACCEPTS_PER_TURN: Final = 16
-# With Python's defaults, the garbage collector ran after every 18 orders, and took a tenth of the service's time. Few
-# objects of a request are cyclic.
-_GC_THRESHOLDS: Final = (20_000, 50, 100)
 
 log = structlog.get_logger("services")
 
@@ -119,7 +117,7 @@ def run_service(service: str, build: BuildApp, serving: Serving) -> None:
 
 def collect_garbage_seldom() -> None:
     """Set up the garbage collector for a process that serves many requests. Call it when the process has started."""
-    gc.set_threshold(*_GC_THRESHOLDS)
+    gc.set_threshold(*GC_THRESHOLDS)
     gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time
 
 
