@@ -5,10 +5,13 @@ Sphinx reads this file. Each page stays where it is, so that its links also work
 
 from __future__ import annotations
 
+import gc
 import re
 from typing import Any
 
 import kvstore
+
+gc.set_threshold(500_000)  # the trees of the pages are many objects that live until the end
 
 project = html_title = "kvstore"
 extensions = ["myst_parser", "sphinx.ext.autodoc"]

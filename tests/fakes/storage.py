@@ -76,7 +76,7 @@ class InMemory:
         chosen = keys[bisect_left(keys, begin) : bisect_left(keys, end)]
         if reverse:
             chosen.reverse()
-        return iter([(key, values[key]) for key in chosen])
+        return zip(chosen, list(map(values.__getitem__, chosen)), strict=True)
 
     def batch(self) -> MemoryBatch:
         return MemoryBatch()

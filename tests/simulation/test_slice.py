@@ -38,7 +38,8 @@ todo = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Options])
 sys.stdout.buffer.write(campaign(run, todo, len(os.sched_getaffinity(0))).to_json())
 """
 _ONE_AFTER_THE_OTHER = """
-import sys
+import gc, sys
+gc.set_threshold(50_000, 20, 50)  # as in a campaign
 import msgspec
 from tests.simulation.report.outcome import Options
 from tests.simulation.cluster.world import run
