@@ -9,10 +9,12 @@ from pathlib import Path
 
 from kvstore import Client
 from tests.cluster.harness import ClusterProcesses, run_command, until
+from tests.length import length
 from tests.patience import PATIENCE_S
 
 WRITERS = 8
 PAUSE_MAX_S = 3.0
+REST_S = length(short=0.01, long=0.0)  # between two writes. Without it, the writers take all cores
 
 
 class Load:
@@ -35,6 +37,7 @@ class Load:
             now = self._loop.time()
             self.longest_pause_s = max(self.longest_pause_s, now - self._last)
             self._last = now
+            await asyncio.sleep(REST_S)
 
     async def end(self) -> None:
         self._stop.set()

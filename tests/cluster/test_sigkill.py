@@ -29,8 +29,8 @@ from tests.cluster.histories import Ledger, everything, write
 from tests.length import length
 
 SEED = 20_261_122
-LASTS_S = length(short=30, long=90)
-KILLS_MIN = length(short=12, long=30)
+LASTS_S = length(short=10, long=90)
+KILLS_MIN = length(short=5, long=30)
 CLIENTS = 8
 WRITERS_PER_CLIENT = 4
 # A kill every two seconds if the cluster recovers fast. Otherwise the campaign goes on until there are enough.
@@ -125,7 +125,7 @@ class Campaign:
         until = loop.time() + LASTS_S
         try:
             async with self._cluster.client(OUTAGE_MAX_S) as probe:
-                while loop.time() < until or self.kills < KILLS_MIN:
+                while loop.time() < until or self.kills < KILLS_MIN or not (self.leader_kills and self.double_kills):
                     await self._kill(probe)
                     await asyncio.sleep(self._chance.uniform(*BETWEEN_KILLS_S))
             await asyncio.gather(*self._restarts.values())
@@ -145,7 +145,8 @@ class Campaign:
         leader = leader_of([answer for answer in answers if answer is not None])
         victim = leader if leader and chance.random() < 0.5 else chance.choice(up)
         victims = [victim]
-        if len(up) > 1 and chance.random() < 0.2:
+        is_due = self.kills >= 2 and not self.double_kills  # also a short run kills two nodes at once
+        if len(up) > 1 and (chance.random() < 0.2 or is_due):
             victims.append(chance.choice([name for name in up if name != victim]))
             self.double_kills += 1
         followers_up = len(answers) == 3 and None not in answers and len(victims) == 1

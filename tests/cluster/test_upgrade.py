@@ -16,12 +16,16 @@ from kvstore import Client, OutcomeUnknown, Unavailable
 from kvstore.protocol import versions
 from kvstore.protocol.backup import BackupWriter, Header
 from kvstore.protocol.model import Record
+from tests import patience
 from tests.cluster.harness import COMMAND, ROOT, ClusterProcesses, run_command, until
+from tests.length import length
 from tests.patience import PATIENCE_S
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 PREVIOUS = "tests.cluster.previous_version"
 WRITERS = 4
+# Between two writes. Without it, the writers take all cores.
+REST_S = 0.0 if CHECKOUT else length(short=0.01, long=0.0)
 
 
 class MixedCluster(ClusterProcesses):
@@ -56,7 +60,7 @@ class MixedCluster(ClusterProcesses):
 
 
 class Load:
-    """Writes keys of its own, as fast as they are acknowledged."""
+    """Writes keys of its own, until it is stopped."""
 
     def __init__(self, kv: Client) -> None:
         self._kv = kv
@@ -69,6 +73,7 @@ class Load:
             number = next(self._numbers)
             await self._kv.put(b"load/%d" % number, b"%d" % number, timeout=PATIENCE_S)
             self.acknowledged.append(number)
+            await asyncio.sleep(REST_S)
 
     async def stop(self) -> None:
         for task in self.tasks:
@@ -121,8 +126,8 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
 
         await until(raised, PATIENCE_S, "the cluster's version is raised")
         await kv.certificates_revoke("gone", 1)
+        await patience.until(lambda: len(load.acknowledged) > 100)
         await load.stop()
-        assert len(load.acknowledged) > 100
         await load.check()
         await cluster.converged()
         if CHECKOUT:

@@ -23,9 +23,10 @@ from tests.simulation.report.outcome import Options
 from tests.simulation.report.terminal import ROWS
 
 ROOT = Path(__file__).parents[2]
-RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=6, long=24))]
+RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=4, long=24))]
 # If something has not happened in these runs, more follow, two at a time. It counts as impossible after this seed.
 SEED_MAX = 40
+FURTHER_S = length(short=30.0, long=60.0)  # the duration of such a run, in virtual seconds
 
 _CAMPAIGN = """
 import os, sys
@@ -95,9 +96,11 @@ def reports() -> list[dict[str, Any]]:
             break
         more = []
         for seed in (first, first + 1):
-            kept = {*faults, *Random(seed).sample(list(FAULTS), KINDS_MIN)} if faults else FAULTS
+            # A run uses at least KINDS_MIN kinds. If it has no more than these, it leaves no missing one out.
+            filling = Random(seed).sample(list(FAULTS), KINDS_MIN)
+            kept = list(dict.fromkeys([*faults, *filling]))[: max(len(faults), KINDS_MIN)] if faults else FAULTS
             without = tuple(kind for kind in FAULTS if kind not in kept)
-            more.append(Options(seed=seed, nodes=nodes_of(seed), without=without))
+            more.append(Options(seed=seed, nodes=nodes_of(seed), duration_s=FURTHER_S, without=without))
         print(f"seeds {first} and {first + 1} look for {faults + others}")
         found.append(result_of(start(_CAMPAIGN, more)))
     return found

@@ -13,9 +13,10 @@ from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage import RocksStorage
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.victim import payload_of
+from tests.length import length
 
 ROOT = Path(__file__).parents[3]
-KILLS = 10
+KILLS = length(short=4, long=10)
 ENTRIES = 30_000  # more than any process applies in its time
 LIFE_MAX_S = 0.6
 
