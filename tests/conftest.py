@@ -61,7 +61,6 @@ def pytest_collection() -> Generator[None]:
     try:
         return (yield)
     finally:
-        gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)  # as in the product
         gc.enable()

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.length import length
 from tests.redis_suites.service import WRK, run
 
 
 @pytest.mark.skipif(WRK is None, reason="wrk is not installed: apt install wrk")
 async def test_a_service_on_the_gateway_survives_the_leader(tmp_path: Path) -> None:
-    result = await run(tmp_path, seconds=6, kills=1)
+    result = await run(tmp_path, seconds=length(short=3, long=6), kills=1)
     assert (result.wrong, result.first_wrong) == (0, "")
     assert result.answers > 0

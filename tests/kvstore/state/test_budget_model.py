@@ -19,6 +19,7 @@ from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import code_of, decoded, entry, in_range
+from tests.length import length
 
 LARGE_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]
@@ -157,7 +158,7 @@ def small(limits: dict[str, int]) -> Iterator[None]:
         yield
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=length(short=150, long=300), deadline=None)
 @given(limits, st.lists(st.lists(requests | filling, min_size=1, max_size=4), min_size=1, max_size=5), st.data())
 def test_every_replica_refuses_the_same_requests_beyond_their_budget(
     limits: dict[str, int], entries: list[list[Txn]], data: st.DataObject

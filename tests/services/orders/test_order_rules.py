@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
 from services.contracts.orders import CaptureMode, LineItem
@@ -36,6 +37,7 @@ def test_the_rules_of_orders() -> None:
 
 def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     """When one piece too many left the stock, this was once reported as a flaky test, after minutes."""
+    monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))
     take = Draft.take_from_stock
     monkeypatch.setattr(Draft, "take_from_stock", lambda draft, sku, quantity: take(draft, sku, quantity + 1))
     with pytest.raises(AssertionError, match=r"^orders/stock/\w+/(allocated|reserved) would be -\d"):
