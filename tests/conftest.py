@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import hypothesis
@@ -28,7 +29,8 @@ hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False)
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
-os.environ["SSL_CERT_FILE"] = os.devnull
+# httpx refuses an empty file.
+os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "fakes" / "nobody.crt")
 # These helpers contain assertions, and pytest must show the compared values.
 pytest.register_assert_rewrite("tests.kvstore.state.access_rights", "tests.services.orders")
 
