@@ -33,7 +33,7 @@ from tests.cluster.power_loss_node import Disk, Report, StartEmbedded, StartNode
 from tests.length import length
 from tests.patience import PATIENCE_S
 
-ROUNDS = length(short=10, long=20)
+ROUNDS = length(short=5, long=20)
 CONTROL_ROUNDS = 3
 CLIENTS = 3
 WRITERS_PER_CLIENT = 4
@@ -121,6 +121,13 @@ async def writing(endpoints: str, ledger: Ledger, seed: str) -> AsyncIterator[No
         await asyncio.gather(*writers, return_exceptions=True)
 
 
+def _syncs_s(chance: Random) -> Iterator[float]:
+    """Yield the speeds of disks: first each one once, so that a short run has them all, and then random ones."""
+    yield from chance.sample(SYNCS_S, len(SYNCS_S))
+    while True:
+        yield chance.choice(SYNCS_S)
+
+
 async def lose_power_of_a_cluster(
     zygote: Zygote, path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False
 ) -> Ledger:
@@ -129,10 +136,11 @@ async def lose_power_of_a_cluster(
     chance, ledger, options = Random(seed), Ledger(), options_of(path, nodes)
     endpoints = ",".join(each.client_listen for each in options)
     pids: list[int] = []
+    syncs_s = _syncs_s(chance)
 
     def power_on() -> None:
         for each in options:
-            disk = Disk(sync_s=chance.choice(SYNCS_S), sync_does_nothing=sync_does_nothing)
+            disk = Disk(sync_s=next(syncs_s), sync_does_nothing=sync_does_nothing)
             pids.append(zygote.start(StartNode(each, disk), path / f"{each.name}.log"))
 
     def power_off() -> None:
@@ -236,8 +244,9 @@ async def lose_power_of_an_embedded_store(
 ) -> Ledger:
     """Raises `Lost`. The process of each round checks the rounds before it, so one more than `rounds` is started."""
     chance, ledger = Random("power loss of an embedded store"), Ledger()
+    syncs_s = _syncs_s(chance)
     for number in range(rounds + 1):
-        disk = Disk(sync_s=chance.choice(SYNCS_S), sync_does_nothing=sync_does_nothing)
+        disk = Disk(sync_s=next(syncs_s), sync_does_nothing=sync_does_nothing)
         run, serving = EmbeddedRun(zygote, path, number, disk), asyncio.Event()
         following = asyncio.create_task(run.follow(ledger, number, serving))
         try:
