@@ -9,6 +9,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
+from services.contracts.prices import Quote
 from services.contracts.states import (
     OrderState,
     PaymentState,
@@ -85,7 +86,8 @@ class FulfilmentStatus(StrEnum):
 
 class OrderLineBody(Struct, frozen=True):
     """One product in an order. Name and price are those of the moment when the order was placed. `shipped`,
-    `delivered`, `cancelled` and `returned` are numbers of pieces."""
+    `delivered`, `cancelled` and `returned` are numbers of pieces. `total` is what the customer pays for the line: after
+    its `discount`, and with its `tax`. `rate` is the tax rate, in thousandths of a percent."""
 
     sku: str
     name: str
@@ -96,6 +98,9 @@ class OrderLineBody(Struct, frozen=True):
     delivered: int
     cancelled: int
     returned: int
+    discount: int
+    rate: int
+    tax: int
 
 
 class OrderBody(Struct, frozen=True):
@@ -119,6 +124,7 @@ class OrderBody(Struct, frozen=True):
     expires_at: Timestamp | None
     cancel_reason: str | None
     cart_id: int | None
+    quote: Quote
 
 
 class OrderTotalBody(Struct, frozen=True):

@@ -8,6 +8,7 @@ from typing import Literal
 from msgspec import Struct
 
 from services.contracts.orders import OrderBody, ShippingHold
+from services.contracts.prices import price_without
 from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
 from services.pages.order_view import OrderView
 from services.pages.reader import Reader
@@ -31,7 +32,7 @@ def _to_ship(order: OrderBody) -> int:
 
 
 def _waits_for_capture(order: OrderBody) -> bool:
-    owed = order.total - sum(line.cancelled * line.unit_price for line in order.lines)
+    owed = price_without(order.total, [(line, line.cancelled) for line in order.lines])
     return order.state is OrderState.CONFIRMED and order.captured < owed
 
 

@@ -22,6 +22,7 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.contracts.catalogue import ONE_SKU
+from services.contracts.prices import STANDARD_CLASS
 from services.shared.store.ids import ID_MAX
 
 SKU_PATTERN: Final = rf"\A{ONE_SKU}\Z"
@@ -49,6 +50,7 @@ class Product(Struct, frozen=True, tag_field="v", tag=1):
     - `category`: empty if the product is in no category.
     - `customer_limit`: how many pieces a customer may have in one order, and in all unpaid orders together. With 0 the
       shop's general limits apply (`limits.py`).
+    - `tax_class`: which of a country's tax rates applies. `weight_g`: the weight of one piece, in grams.
     - `changed_by`: the member of staff who wrote the record. It is 0 if a command of the operator did.
       Only changes of staff are in the audit log.
     """
@@ -64,6 +66,8 @@ class Product(Struct, frozen=True, tag_field="v", tag=1):
     created_ms: int = 0
     customer_limit: int = 0
     changed_by: int = 0
+    tax_class: str = STANDARD_CLASS
+    weight_g: int = 0
 
 
 class Adjustment(Struct, frozen=True, tag_field="v", tag=1):

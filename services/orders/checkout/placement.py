@@ -63,6 +63,7 @@ from services.orders.order.records import (
 )
 from services.orders.payments.api import PaymentInput
 from services.orders.payments.payment_rules import new_payment
+from services.orders.prices.calculation import Item, calculate
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
@@ -254,8 +255,7 @@ class OrderPlacement:
         `too_many_pieces`, `total_too_large`."""
         cart = requested.cart
         currency = products[0].product.currency if cart is None else cart.cart.currency
-        lines: list[OrderLine] = []
-        total = 0
+        items: list[Item] = []
         for stored in products:
             product = stored.product
             if product.currency != currency:
@@ -266,9 +266,22 @@ class OrderPlacement:
             if quantity > limit:
                 detail = f"An order may have at most {limit} pieces of {{}}"
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
-            amount = quantity * product.price
-            total += amount
-            lines.append(OrderLine(product.sku, product.name, quantity, product.price, amount))
+            items.append(Item(product.price, quantity, 0))
+        priced = calculate(items)
+        total = priced.total
+        lines = [
+            OrderLine(
+                stored.product.sku,
+                stored.product.name,
+                item.quantity,
+                line.unit_price,
+                line.total,
+                discount=line.discount,
+                rate=line.rate,
+                tax=line.tax,
+            )
+            for stored, item, line in zip(products, items, priced.lines, strict=True)
+        ]
         if total > TOTAL_MAX:
             raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
         order_id, now, trace = self._ids.next(), now_ms(), tracing.recorded()
@@ -289,6 +302,7 @@ class OrderPlacement:
             events=1,
             cart_id=0 if cart is None else cart.cart.id,
             trace=trace,
+            quote=priced.quote,
         )
 
     def _attempt(

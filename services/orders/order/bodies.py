@@ -65,6 +65,9 @@ def order_of(order: Order) -> OrderBody:
                 line.delivered,
                 line.cancelled,
                 line.returned,
+                line.discount,
+                line.rate,
+                line.tax,
             )
             for line in order.lines
         ),
@@ -76,6 +79,7 @@ def order_of(order: Order) -> OrderBody:
         expires_at=timestamp(order.expires_ms) if order.state is OrderState.PENDING_PAYMENT else None,
         cancel_reason=order.cancel_reason or None,
         cart_id=order.cart_id or None,
+        quote=order.quote,
     )
 
 
@@ -88,7 +92,10 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
 
     `expires_ms` is the time to pay that the order had then. The other fields that are used here never change."""
     lines = [
-        OrderLineBody(one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0) for one in order.lines
+        OrderLineBody(
+            one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0, one.discount, one.rate, one.tax
+        )
+        for one in order.lines
     ]
     # With more than 15 named arguments, Python would first build a dict of them.
     body = OrderBody(
@@ -104,7 +111,7 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
         created_at=timestamp(order.created_ms),
         expires_at=timestamp(expires_ms) if order.total else None,
         cart_id=order.cart_id or None,
-        return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None,
+        return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None, quote=order.quote,
     )  # fmt: skip
     return encode(body)
 

@@ -36,6 +36,7 @@ from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.orders import CaptureMode, LineItem, RefundOrigin, without
+from services.contracts.prices import Quote, price_without
 from services.contracts.states import (
     PAYMENT,
     REFUND,
@@ -67,6 +68,8 @@ class StockHeld(StrEnum):
 class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     """One product in an order, as it was when the order was placed, and the progress of its pieces.
 
+    - `total`: what the customer pays for the line: after its `discount`, and with its `tax` at `rate`.
+      `contracts/prices.py` says what some of its pieces are worth. That is not `unit_price` × pieces.
     - `shipped`: pieces that are on their way or delivered.
     - `delivered`: pieces that arrived.
     - `returning`: pieces in an open return. `returned`: pieces that came back.
@@ -84,6 +87,9 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     returning: int = 0
     returned: int = 0
     unheld: int = 0
+    discount: int = 0
+    rate: int = 0
+    tax: int = 0
 
     @property
     def open(self) -> int:
@@ -105,6 +111,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """An order. Every change of an order or of one of its parts also writes this record, and compares its revision. So
     changes of one order follow each other.
 
+    - `quote`: how `total` came about. It never changes.
     - `stock`: the number in which the stock of the unshipped pieces counts.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
@@ -147,6 +154,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     trace: str = ""
     with_payment: bool = False
     paid_ms: int = 0
+    quote: Quote = Quote()
 
     @property
     def is_first_paying(self) -> bool:
@@ -173,8 +181,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def owed(self) -> int:
-        """The price of the pieces that were not cancelled, in minor units."""
-        return self.total - sum(line.cancelled * line.unit_price for line in self.lines)
+        """The price of the pieces that were not cancelled, with shipping, in minor units."""
+        return price_without(self.total, [(line, line.cancelled) for line in self.lines])
 
 
 class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from services.contracts.currencies import amount_text
 from services.contracts.orders import CaptureMode, RefundOrigin
+from services.contracts.prices import price_without
 from services.contracts.states import (
     IN_FLIGHT,
     PAYMENT,
@@ -200,7 +201,7 @@ def overpaid(draft: Draft) -> int:
 
 def price_of_what_stays(order: Order) -> int:
     """Return the price of the pieces that were neither cancelled nor returned, in minor units."""
-    return sum(line.unit_price * (line.quantity - line.cancelled - line.returned) for line in order.lines)
+    return price_without(order.total, [(line, line.cancelled + line.returned) for line in order.lines])
 
 
 def may_ship_goods(draft: Draft) -> bool:

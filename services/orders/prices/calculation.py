@@ -1,0 +1,131 @@
+"""The one calculation of prices. It is pure, and uses only integers. The numbers are the rules of docs/prices.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from services.contracts.prices import PERCENT, PriceMode, Quote, Taxed, half_up, spread
+
+_WHOLE: Final = 100 * PERCENT
+
+
+class Item(Struct, frozen=True, gc=False):
+    """Some pieces of one product. `price` is that of the catalogue. For an export, `rate` is the rate at home."""
+
+    price: int
+    quantity: int
+    rate: int
+
+
+class Discount(Struct, frozen=True, gc=False):
+    """What a coupon takes off the goods: `percent` of them, or `amount` minor units."""
+
+    code: str = ""
+    percent: int = 0
+    amount: int = 0
+
+
+class LinePrice(Struct, gc=False):
+    """The figures of an `Item`. `total` is what the customer pays: after the `discount`, and with the `tax`."""
+
+    unit_price: int
+    rate: int
+    total: int
+    discount: int = 0
+    tax: int = 0
+
+
+class Priced(Struct, frozen=True, gc=False):
+    """The result: a line for each item, the sums, and what the customer pays."""
+
+    lines: list[LinePrice]
+    quote: Quote
+    total: int
+
+
+NO_DISCOUNT: Final = Discount()
+
+
+def _no_shipping(goods: int) -> int:
+    return 0
+
+
+def calculate(
+    items: Sequence[Item],
+    prices: PriceMode = PriceMode.GROSS,
+    off: Discount = NO_DISCOUNT,
+    shipping_for: Callable[[int], int] = _no_shipping,
+    country: str = "",
+    is_export: bool = False,
+) -> Priced:
+    """Return the figures of one or more items. `shipping_for` gets the price of the goods after the discount, and
+    returns the shipping costs."""
+    is_gross = prices is PriceMode.GROSS
+    lines: list[LinePrice] = []
+    groups: dict[int, list[LinePrice]] = {}
+    subtotal = 0
+    for item in items:  # rule 1
+        price, rate = item.price, item.rate
+        if is_export:  # rule 5
+            price, rate = price - _tax(price, rate, is_gross) if is_gross else price, 0
+        line = LinePrice(price, rate, price * item.quantity)
+        subtotal += line.total
+        lines.append(line)
+        groups.setdefault(rate, []).append(line)
+
+    discount = min(subtotal, half_up(subtotal * off.percent, 100) if off.percent else off.amount)  # rule 2
+    if discount:
+        for line, share in zip(lines, spread(discount, [line.total for line in lines]), strict=True):
+            line.discount = share
+            line.total -= share
+
+    rates = sorted(groups, reverse=True)
+    shipping_price = shipping_for(subtotal - discount)
+    shares = [shipping_price] if len(rates) == 1 else spread(shipping_price, _weights(items, lines, rates))  # rule 3
+
+    shipping: list[Taxed] = []
+    by_rate: list[Taxed] = []
+    all_tax = total = 0
+    for rate, share in zip(rates, shares, strict=True):  # rule 4
+        amounts = [line.total for line in groups[rate]]
+        amounts.append(share)
+        amount = sum(amounts)
+        tax = _tax(amount, rate, is_gross)
+        taxes = spread(tax, amounts)
+        for line, its_tax in zip(groups[rate], taxes, strict=False):  # the last one is the tax on shipping
+            line.tax = its_tax
+            line.total += 0 if is_gross else its_tax
+        if share:
+            shipping.append(_taxed(rate, share, taxes[-1], is_gross))
+        by_rate.append(_taxed(rate, amount, tax, is_gross))
+        all_tax += tax
+        total += by_rate[-1].gross
+    quote = Quote(
+        prices, country, is_export, off.code, subtotal, discount, shipping_price, all_tax, (*shipping,), (*by_rate,)
+    )
+    return Priced(lines, quote, total)
+
+
+def _tax(amount: int, rate: int, is_gross: bool) -> int:
+    return half_up(amount * rate, _WHOLE + rate if is_gross else _WHOLE)
+
+
+def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
+    return Taxed(rate, amount - tax, tax, amount) if is_gross else Taxed(rate, amount, tax, amount + tax)
+
+
+def _weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
+    """Return the part of the goods that each rate has, after the discount. If nothing is left of them, it is their
+    part before the discount. If they cost nothing at all, it is their number of pieces."""
+    amounts = [line.total for line in lines]
+    if not any(amounts):
+        amounts = [line.discount for line in lines]
+    if not any(amounts):
+        amounts = [item.quantity for item in items]
+    weights = dict.fromkeys(rates, 0)
+    for line, amount in zip(lines, amounts, strict=True):
+        weights[line.rate] += amount
+    return list(weights.values())
