@@ -145,9 +145,44 @@ class StaffOrderBody(Struct, frozen=True):
     ship_to: PostalAddress | None
 
 
+class PaymentFlow(StrEnum):
+    """What a customer does to pay.
+
+    - `token`: types a card into the shop's page. The browser gets a token for it from the provider.
+    - `redirect`: opens the payment's `action_url`, and pays on the provider's page.
+    - `qr`: scans a QR code of the payment's `action_qr`.
+    - `account`: nothing. The money comes from an account that belongs to the customer, such as store credit.
+    - `transfer`: follows the payment's `instructions`. The goods are shipped after staff have marked it as paid.
+    - `on_delivery`: pays when the goods arrive. Staff mark it as paid after that.
+    """
+
+    TOKEN = "token"  # noqa: S105  # a name, not a secret
+    REDIRECT = "redirect"
+    QR = "qr"
+    ACCOUNT = "account"
+    TRANSFER = "transfer"
+    ON_DELIVERY = "on_delivery"
+
+    @property
+    def is_by_hand(self) -> bool:
+        """Whether staff record the money that comes and goes, because no provider tells of it."""
+        return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
+
+
+class PaymentMethodBody(Struct, frozen=True):
+    """A way to pay. Send `provider` with the payment. `title` is in English. If there is a `pay_within_s`, an order
+    that is paid in this way has at least this many seconds to be paid."""
+
+    provider: str
+    title: str
+    flow: PaymentFlow
+    pay_within_s: int | None
+
+
 class PaymentBody(Struct, frozen=True):
-    """An attempt to pay an order. In the state `requires_action` the customer has to open `action_url`. `failure` says
-    why the attempt failed."""
+    """An attempt to pay an order. In the state `requires_action` the customer has to open `action_url`, scan a QR code
+    of `action_qr`, or follow `instructions`. `failure` says why the attempt failed. If staff have marked it as paid,
+    `reference` names their proof."""
 
     order_id: int
     attempt: int
@@ -158,7 +193,12 @@ class PaymentBody(Struct, frozen=True):
     authorised: int
     captured: int
     refunded: int
+    provider: str
+    flow: PaymentFlow
     action_url: str | None
+    action_qr: str | None
+    instructions: str | None
+    reference: str | None
     failure: str | None
     created_at: Timestamp
     updated_at: Timestamp

@@ -18,6 +18,7 @@ from services.contracts.orders import (
     OrderAction,
     OverviewBody,
     PaymentBody,
+    PaymentFlow,
     RefundBody,
     ReturnBody,
     ShipmentBody,
@@ -28,11 +29,15 @@ from services.orders.order import cancellation_rules
 from services.orders.order.bodies import order_of
 from services.orders.order.draft import Draft, FullOrder
 from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.provider import Ability, Method
 from services.shared.problems import Problem
 from services.shared.store.records import body_of
 
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
+
+# A way to pay that no payment has used, and that takes any amount.
+_ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
 
 
 def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBody:
@@ -78,7 +83,7 @@ class _Trials:
 
 
 def _of_customers(trials: _Trials) -> Iterator[ActionBody]:
-    if trials.allows(payment_rules.pay, "", CaptureMode.AUTOMATIC):  # no card has an empty token, so it is another one
+    if trials.allows(payment_rules.pay, _ANOTHER_METHOD, "", CaptureMode.AUTOMATIC):
         yield ActionBody(OrderAction.PAY)
     if trials.allows(cancellation_rules.cancel, ""):
         yield ActionBody(OrderAction.CANCEL)

@@ -110,7 +110,7 @@ class OrderEndpoints:
         problems=(
             "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
             "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "not_found", "cart_ordered",
-            "cart_changed", "cart_empty", "forbidden",
+            "cart_changed", "cart_empty", "forbidden", "payment_method_unavailable", "amount_too_small",
         ),
     )  # fmt: skip
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Answer:

@@ -32,6 +32,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.loading import OpenProvider, open_sandbox
+from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.results import PaymentResults
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
@@ -57,14 +58,14 @@ PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """The settings of a deployment. Each process calls `provider` once, with its HTTP client. Without an `allowance`,
-    customers may have any amount stored. Without a `users_url`, only the public keys in the store verify tokens.
-    `users_secrets` returns the secrets that sign the events of the user service.
+    """The settings of a deployment. Each process calls each of `providers` once, with its HTTP client. Without an
+    `allowance`, customers may have any amount stored. Without a `users_url`, only the public keys in the store verify
+    tokens. `users_secrets` returns the secrets that sign the events of the user service.
     Subscriptions may have internal addresses only in `webhook_networks`."""
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
-    provider: OpenProvider = open_sandbox
+    providers: Sequence[OpenProvider] = (open_sandbox,)
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
     allowance: Allowance | None = None
@@ -79,7 +80,8 @@ def create_app(
 ) -> web.Application:
     settings = settings or Settings()
     catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
-    placement = OrderPlacement(store, catalogue, carts, int(settings.pay_within_s * 1000), settings.limits)
+    methods = PaymentMethods(settings.providers)
+    placement = OrderPlacement(store, catalogue, carts, int(settings.pay_within_s * 1000), settings.limits, methods)
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api = Api(
@@ -98,10 +100,9 @@ def create_app(
     api.add(StockApi(catalogue), tag="Stock")
     api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results), tag="Orders")
-    api.add(PaymentEndpoints(orders, results), tag="Payments and refunds")
+    api.add(PaymentEndpoints(orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
-    webhooks = WebhookEndpoints(store, settings.provider)
-    api.add(webhooks, tag="Webhooks")
+    api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(AuditEndpoints(store, Service.ORDERS, AuditLog(store, Service.ORDERS)), tag="Work of staff")
@@ -111,7 +112,7 @@ def create_app(
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
-    app.cleanup_ctx.append(webhooks.running)
+    app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
     app.on_shutdown.append(results.close)
     return app

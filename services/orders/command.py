@@ -34,7 +34,12 @@ def provider_options(command: F) -> F:
         help="Address of the sandbox payment provider.",
     )(command)  # fmt: skip
     return click.option(
-        "--provider", help="module:function that returns your payment provider. Default: the sandbox provider."
+        "--provider",
+        "providers",
+        envvar="PAYMENT_PROVIDERS",
+        multiple=True,
+        help="A payment provider: its name (see docs/payments.md), or module:function that returns your own. Repeat it"
+        " for several. The service and its workers need the same ones. Default: sandbox.",
     )(command)
 
 
@@ -75,7 +80,7 @@ def provider_options(command: F) -> F:
 )  # fmt: skip
 def main(
     users_url: str,
-    provider: str | None,
+    providers: tuple[str, ...],
     psp_url: str,
     pay_within_minutes: float,
     order_pieces: int,
@@ -98,11 +103,12 @@ def main(
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
       ORDERS_KEY_SERVICE           module:function of a key management service, instead
       USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets
+      PAYMENT_PROVIDERS            instead of --provider, with spaces between the names
       SANDBOX_PSP_API_KEY          for the sandbox provider. Default: a file in data/secrets
       SANDBOX_PSP_WEBHOOK_SECRETS  the same
     """
     from services.orders.app import Settings, create_app
-    from services.orders.payments.loading import load_provider
+    from services.orders.payments.loading import load_providers
     from services.shared.events.signatures import users_secrets
 
     if users_url:
@@ -111,7 +117,7 @@ def main(
     settings = Settings(
         users_url=users_url,
         users_secrets=users_secrets(),
-        provider=load_provider(provider, psp_url),
+        providers=load_providers(providers, psp_url),
         pay_within_s=pay_within_minutes * 60,
         limits=limits,
         allowance=allowance("orders", customer_kib_per_day),
@@ -126,7 +132,12 @@ def main(
 @metrics_options
 @click.option("--insecure", is_flag=True, help=INSECURE_HELP)
 def worker(
-    endpoints: str, provider: str | None, psp_url: str, metrics_port: int | None, metrics_host: str, insecure: bool
+    endpoints: str,
+    providers: tuple[str, ...],
+    psp_url: str,
+    metrics_port: int | None,
+    metrics_host: str,
+    insecure: bool,
 ) -> None:
     """Run a worker for background work.
 
@@ -135,13 +146,13 @@ def worker(
     A worker needs no master key. For the sandbox provider, it needs SANDBOX_PSP_API_KEY and
     SANDBOX_PSP_WEBHOOK_SECRETS, as the service does.
     """
-    from services.orders.payments.loading import load_provider
+    from services.orders.payments.loading import load_providers
     from services.orders.worker import Listener, run_worker
     from services.shared.web.logs import configure_logs
 
     configure_logs("worker")
     listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None
-    run_worker(endpoints, load_provider(provider, psp_url), listener)
+    run_worker(endpoints, load_providers(providers, psp_url), listener)
 
 
 @main.command("rotate-master-key")

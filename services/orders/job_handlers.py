@@ -2,8 +2,9 @@
 
 `services/orders/payments/provider.py` has the rules for callers of a provider. This module keeps them as follows:
 - A request's key and content are in the payment's record before the request is sent, and never change after that.
-- If there is no usable answer, ask the provider for the result of the key. If it has none, send the same request again.
-- A request that the provider refuses has had no effect. But an earlier copy of it may have had one. So a payment fails
+- If a request may have been sent before, ask the provider for its result first. If there is none, send the same
+  request. A worker that dies records nothing, so the age of the request decides (`_result_of`).
+- A request that the provider refuses has had no effect. But an earlier copy of it may have had one. So a request fails
   by a refusal only if the provider has no result for its key.
 
 The usual payment needs one request to the provider, one transaction, and no read: its job has a copy of the order
@@ -33,12 +34,14 @@ from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Dra
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Payment
 from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.loading import by_name
 from services.orders.payments.provider import (
     Ability,
     Authorise,
     Capture,
     Charge,
     Declined,
+    Lookup,
     Operation,
     Pending,
     Provider,
@@ -62,6 +65,7 @@ from services.shared.work.worker import Handler, Worker
 PROVIDER_UNKNOWN: Final = "provider_unknown"
 PROVIDER_BUSY: Final = "provider_busy"
 PROVIDER_PENDING: Final = "provider_pending"
+PROVIDER_MISSING: Final = "provider_missing"
 PAYMENT_MOVED: Final = "payment_moved"
 VOID_REFUSED: Final = "void_refused"
 PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund, and not a reason of a job
@@ -72,6 +76,8 @@ PARK_REASONS: Final = {
     PROVIDER_BUSY: "The provider accepted no request for hours. It is too busy, or it does not accept the shop's API"
     " key. The worker's log has its message. Retry when the cause is gone.",
     PROVIDER_PENDING: "The provider has had no result for hours. Ask the provider, then retry.",
+    PROVIDER_MISSING: "No worker has the provider of this payment. Start the workers with it (`--provider`), then"
+    " retry.",
     PAYMENT_MOVED: "The payment changed during each attempt. Retry.",
     VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
     "contended": "Others kept changing the order. Retry.",
@@ -88,8 +94,9 @@ _POLLS_MAX: Final = 8
 # Looks that fail within this time share one new job, which is due at the end of it. Otherwise each webhook and each
 # customer who comes back from the bank would leave a job while the provider is away.
 POLL_AGAIN_MS: Final = 10_000
-# A payment of at most this age is sent without asking the provider about it first. Another worker may have sent it, but
-# every provider remembers a key for longer than this.
+# A request of at most this age is sent without asking the provider about it first. Another worker may have sent it, but
+# the provider still knows its key if it keeps keys for `_KEYS_KEPT_MS`. The difference allows for clocks and pauses.
+_KEYS_KEPT_MS: Final = 3_600_000
 _NEW_MS: Final = 60_000
 
 log = structlog.get_logger("services.orders")
@@ -98,9 +105,9 @@ log = structlog.get_logger("services.orders")
 class OrderJobs:
     """The handlers of all jobs of the order service. One per worker process."""
 
-    def __init__(self, store: kvstore.Client, provider: Provider) -> None:
+    def __init__(self, store: kvstore.Client, *providers: Provider) -> None:
         self._orders = OrderStore(store)
-        self._provider = provider
+        self._providers = by_name(providers)
         self.handlers: Final[dict[str, Handler]] = {
             PAYMENT_JOB: self.do_payment,
             REFUND_JOB: self.do_refund,
@@ -140,9 +147,7 @@ class OrderJobs:
         join(found.order.trace)
         match payment.state:
             case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
-                is_first = is_new and payment.state is PaymentState.AUTHORISING and not payment.is_unwanted
-                result = None if is_first else await self._find(payment, payment.request_key)
-                await self._authorised(run, found, payment, result or await self._authorise(payment))
+                await self._authorised(run, found, payment, await self._authorise(run, payment))
             case PaymentState.REQUIRES_ACTION:
                 await self._authorised(run, found, payment, await self._present_result(payment))
             case PaymentState.CAPTURING:
@@ -181,8 +186,10 @@ class OrderJobs:
                 return
         raise Again(PAYMENT_MOVED, 0.0)
 
-    async def _authorise(self, payment: Payment) -> Result | ProviderRefused:
-        """Send a payment, perhaps not for the first time. Raises `Again`."""
+    async def _authorise(self, run: JobRun, payment: Payment) -> Result | ProviderRefused:
+        """Return the result of a payment, and send it if it has none. Raises `Again`."""
+        provider = self._provider(payment)
+        abilities = provider.method.abilities
         request = Authorise(
             key=payment.request_key,
             amount=payment.amount,
@@ -190,12 +197,12 @@ class OrderJobs:
             token=payment.token,
             reference=f"Order {order_number(payment.order_id)}",
             return_url=payment.return_url,
-            capture=payment.capture is CaptureMode.AUTOMATIC and Ability.CAPTURE_AT_ONCE in self._provider.abilities,
+            capture=payment.capture is CaptureMode.AUTOMATIC and Ability.CAPTURE_AT_ONCE in abilities,
+            user_id=payment.user_id,
+            expires_ms=payment.expires_ms,
         )
-        result = await self._ask(payment, self._provider.authorise, request)
-        if isinstance(result, ProviderRefused):
-            return await self._find(payment, payment.request_key) or result
-        return result
+        is_doubtful = payment.is_unwanted or payment.state is PaymentState.UNKNOWN
+        return await self._result_of(run, payment, provider.authorise, request, _lookup(payment), ask=is_doubtful)
 
     async def _authorised(
         self, run: JobRun, found: FullOrder, payment: Payment, result: Result | ProviderRefused
@@ -212,7 +219,7 @@ class OrderJobs:
                     payment_rules.declined(draft, attempt, result.code, result.detail)
                 case RequiresAction():
                     if payment.state is not PaymentState.REQUIRES_ACTION:
-                        payment_rules.action_required(draft, attempt, result.charge_id, result.url)
+                        payment_rules.action_required(draft, attempt, result)
                     else:
                         payment_rules.wait_for_customer(draft, attempt, run.job.due_ms)
                 case Pending() if draft.payments[attempt].is_unwanted:
@@ -228,7 +235,7 @@ class OrderJobs:
         request = Capture(
             key=payment.request_key, amount=payment.capture_amount, currency=payment.currency, charge=payment.charge
         )
-        result = await self._ask(payment, self._provider.capture, request)
+        result = await self._result_of(run, payment, self._provider(payment).capture, request, _lookup(payment))
         now = await self._present_charge(payment) if isinstance(result, ProviderRefused) else None
 
         def decide(draft: Draft) -> None:
@@ -245,7 +252,8 @@ class OrderJobs:
 
     async def _void(self, run: JobRun, payment: Payment) -> None:
         taken: Charge | None = None
-        result = await self._ask(payment, self._provider.void, Void(key=payment.request_key, charge=payment.charge))
+        request = Void(key=payment.request_key, charge=payment.charge)
+        result = await self._result_of(run, payment, self._provider(payment).void, request, _lookup(payment))
         if isinstance(result, ProviderRefused):
             # Perhaps there is nothing to void: the customer refused the payment, or somebody captured it.
             found = await self._present_result(payment)
@@ -271,7 +279,8 @@ class OrderJobs:
     async def _present_result(self, payment: Payment) -> Result:
         """Return the present state of the payment at the provider, including changes by others. Raises `Again` if there
         is none now."""
-        found = await self._find(payment, request_key(payment.order_id, payment.attempt, Operation.AUTHORISE))
+        key = request_key(payment.order_id, payment.attempt, Operation.AUTHORISE)
+        found = await self._find(payment, Lookup(key, payment.created_ms, payment.charge))
         if found is None:
             raise Again(PROVIDER_UNKNOWN)
         return found
@@ -298,9 +307,8 @@ class OrderJobs:
         join(found.order.trace)
         payment = found.payments[asked.attempt]
         request = Refund(key=asked.request_key, amount=asked.amount, currency=asked.currency, charge=payment.charge)
-        result = await self._ask(payment, self._provider.refund, request)
-        if isinstance(result, Pending):  # a repeated request gets its first answer, so ask for the present one
-            result = await self._find(payment, asked.request_key) or result
+        lookup = Lookup(asked.request_key, asked.created_ms, payment.charge, asked.provider_id)
+        result = await self._result_of(run, payment, self._provider(payment).refund, request, lookup)
 
         def decide(draft: Draft) -> None:
             match result:
@@ -316,6 +324,38 @@ class OrderJobs:
         await self._orders.finish(run, order_id, decide, found)
 
     # --- requests to the provider -------------------------------------------------------------------------------------
+
+    def _provider(self, payment: Payment) -> Provider:
+        """Return the provider of a payment. Raises `Again` if this worker does not have it: another one may."""
+        provider = self._providers.get(payment.provider)
+        if provider is None:
+            log.warning("this worker does not have the provider of a payment", provider=payment.provider)
+            raise Again(PROVIDER_MISSING)
+        return provider
+
+    async def _result_of(
+        self,
+        run: JobRun,
+        payment: Payment,
+        send: Callable[..., Awaitable[Result]],
+        request: Struct,
+        lookup: Lookup,
+        *,
+        ask: bool = False,
+    ) -> Result | ProviderRefused:
+        """Return the present result of a request, and send it if it has none. Every request goes through here.
+
+        The provider is asked first, unless this is the first attempt of a request so new that the provider still knows
+        the key of any copy. With `ask` it is always asked. Raises `Again`."""
+        is_new = abs(now_ms() - lookup.sent_ms) < _NEW_MS and not (ask or run.job.attempt or run.job.once)
+        if not is_new or self._provider(payment).method.keys_kept_ms < _KEYS_KEPT_MS:
+            found = await self._find(payment, lookup)
+            if found is not None:
+                return found
+        result = await self._ask(payment, send, request)
+        if isinstance(result, ProviderRefused):
+            return await self._find(payment, lookup) or result
+        return result
 
     async def _ask(
         self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
@@ -335,11 +375,11 @@ class OrderJobs:
                 raise Again(PROVIDER_BUSY) from refused
             return refused
 
-    async def _find(self, payment: Payment, key: str) -> Result | None:
-        """Return the present result of the request with this key, or None if the provider has none. Raises `Again`."""
+    async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
+        """Return the present result of a request, or None if the provider has none. Raises `Again`."""
         try:
             with call("provider find", {}):
-                return await self._provider.find(key, traceparent=traceparent() or None)
+                return await self._provider(payment).find(lookup, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._unknown(payment) from error
 
@@ -348,6 +388,11 @@ class OrderJobs:
         if payment.state is PaymentState.AUTHORISING:
             await self._orders.apply(payment.order_id, lambda draft: payment_rules.lost(draft, payment.attempt))
         return Again(PROVIDER_UNKNOWN)
+
+
+def _lookup(payment: Payment) -> Lookup:
+    """Return what the shop knows of the present request of a payment."""
+    return Lookup(payment.request_key, payment.requested_ms or payment.created_ms, payment.charge)
 
 
 def _check_state(draft: Draft, payment: Payment) -> None:

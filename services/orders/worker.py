@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 
 import aiohttp
@@ -45,16 +46,16 @@ class Listener(Struct, frozen=True):
     insecure: bool = False
 
 
-def run_worker(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None = None) -> None:
+def run_worker(endpoints: str | None, providers: Sequence[OpenProvider], listener: Listener | None = None) -> None:
     """Work until SIGTERM or SIGINT. Then the worker ends its lease, and other workers continue its
     unfinished jobs. Raises `CannotServe`, and ValueError if `endpoints` is malformed."""
     if listener is not None:
         check_host(listener.host, listener.insecure)
     raise_descriptor_limit()
-    uvloop.run(_work(endpoints, open_provider, listener))
+    uvloop.run(_work(endpoints, providers, listener))
 
 
-async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Listener | None) -> None:
+async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listener: Listener | None) -> None:
     loop = asyncio.get_running_loop()
     async with (
         connect_service(endpoints, Service.ORDERS) as store,
@@ -63,7 +64,7 @@ async def _work(endpoints: str | None, open_provider: OpenProvider, listener: Li
         aiohttp.ClientSession(connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
         AsyncExitStack() as stack,
     ):
-        jobs = OrderJobs(store, open_provider(session))
+        jobs = OrderJobs(store, *(open_provider(session) for open_provider in providers))
         registry = CollectorRegistry()
         metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL})
         worker = Worker(store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)

@@ -52,14 +52,14 @@ def audit(
 
     Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
     """
-    from services.orders.payments.loading import load_provider
+    from services.orders.payments.loading import load_providers
     from services.tools.audit.command import COULD_NOT, print_checks, run_audit
 
     try:
         if list_checks:
             print_checks()
             return
-        opened = load_provider(provider, psp_url or "") if provider or psp_url else None
+        opened = load_providers([provider] if provider else [], psp_url or "")[0] if provider or psp_url else None
         sys.exit(uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json)))
     except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
         drop_output()

@@ -22,8 +22,8 @@ import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.job_handlers import OrderJobs
+from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import Provider
-from services.orders.payments.sandbox import SandboxProvider
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.web import tokens as access_tokens
@@ -92,7 +92,7 @@ class FuzzedShop:
                 create_users(as_program(store, "users"), settings=users),
                 get_unused_port_socket("127.0.0.1"),
             )
-            orders = OrdersSettings(users_url=self.url("users"), provider=open_provider)
+            orders = OrdersSettings(users_url=self.url("users"), providers=[open_provider])
             await self._serve(stack, "orders", create_orders(as_program(store, "orders"), settings=orders), listener)
             session = await stack.enter_async_context(aiohttp.ClientSession())
             self._store = store

@@ -120,11 +120,13 @@ class Sales(Orders):
 
     async def take_webhook(self, request: Request) -> Response:
         try:
-            event = self._provider.verify(request.headers, await request.body(), time.time())
+            webhook = await self._provider.verify(request.headers, await request.body(), time.time())
         except InvalidWebhook:
             return problem(400, "invalid_webhook")
         # The job that sent a request stays until its answer is stored. So a copy of that answer tells nothing new.
-        if event is not None and event.news is not News.ANSWER:
+        for event in webhook.events:
+            if event.news is News.ANSWER:
+                continue
             order_id, attempt, _ = event.key.split(":")
             await self._pool.execute(_LOOK, int(order_id), int(attempt), now_ms())
         return Response(status_code=204)

@@ -24,6 +24,7 @@ from services.orders.payments.loading import open_sandbox
 from services.orders.payments.provider import (
     Authorise,
     Declined,
+    Lookup,
     Operation,
     Pending,
     Provider,
@@ -91,7 +92,7 @@ class Worker:
                     )
                 )  # fmt: skip
             else:
-                result = await self._provider.find(key)
+                result = await self._provider.find(Lookup(key))
         except ProviderRefused as refusal:
             if refusal.is_retryable:
                 raise ProviderUnknown(refusal.code, refusal.detail) from None

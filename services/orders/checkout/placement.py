@@ -62,6 +62,7 @@ from services.orders.order.records import (
     order_key,
 )
 from services.orders.payments.api import PaymentInput
+from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.payment_rules import new_payment
 from services.orders.prices.calculation import Item, calculate
 from services.shared.problems import FieldError, Problem, field_problem
@@ -134,7 +135,13 @@ class OrderPlacement:
     """Places orders. One per process."""
 
     def __init__(
-        self, store: kvstore.Client, catalogue: Catalogue, carts: Carts, pay_within_ms: int, limits: Limits
+        self,
+        store: kvstore.Client,
+        catalogue: Catalogue,
+        carts: Carts,
+        pay_within_ms: int,
+        limits: Limits,
+        methods: PaymentMethods,
     ) -> None:
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
@@ -142,6 +149,7 @@ class OrderPlacement:
         self._carts = carts
         self._pay_within_ms = pay_within_ms
         self._limits = limits
+        self._methods = methods
         self._unpaid = UnpaidLimits(store, catalogue, limits)
         self._ids = Ids()
 
@@ -188,7 +196,8 @@ class OrderPlacement:
                 ship_to = await self._personal.encode(ShipTo(**msgspec.structs.asdict(given.ship_to)), SHOP)
             payment, how = None, given.payment
             if how is not UNSET and order.total:
-                payment = new_payment(order, order.created_ms, how.token, how.capture, how.return_url or "")
+                method = self._methods.chosen(how.provider, how.token, how.capture, "/payment")
+                payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
             return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged)
 
         return await command.run(self._store, prepare, self._first_answer)

@@ -35,7 +35,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.orders import CaptureMode, LineItem, RefundOrigin, without
+from services.contracts.orders import CaptureMode, LineItem, PaymentFlow, RefundOrigin, without
 from services.contracts.prices import Quote, price_without
 from services.contracts.states import (
     PAYMENT,
@@ -205,6 +205,11 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     - `user_id`: the owner of the order.
     - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
+    - `requested_ms`: when that key was stored, or 0 for the authorisation, whose time is `created_ms`.
+    - `provider`, `flow`: the provider's name, and what the customer does to pay.
+    - `has_one_capture`: staff capture later, and the provider releases the rest after the first capture.
+    - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
+    - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
     - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
@@ -228,8 +233,16 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     request_key: str
     created_ms: int
     updated_ms: int
+    provider: str
+    flow: PaymentFlow = PaymentFlow.TOKEN
+    requested_ms: int = 0
+    has_one_capture: bool = False
+    expires_ms: int = 0
+    reference: str = ""
     charge: str = ""
     action_url: str = ""
+    action_qr: str = ""
+    instructions: str = ""
     return_url: str = ""
     authorised: int = 0
     captured: int = 0

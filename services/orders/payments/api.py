@@ -11,23 +11,30 @@ they come before that answer: the job that sent the request stays until the answ
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
 from typing import Annotated, Final
 
-import aiohttp
 from aiohttp import web
 from msgspec import Meta
 
 import kvstore
-from services.contracts.orders import CaptureMode, PaymentBody, RefundBody
+from services.contracts.orders import CaptureMode, PaymentBody, PaymentMethodBody, RefundBody
 from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, RefundState
+from services.orders.catalogue.search import Currency
 from services.orders.order.bodies import part_body
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.order.records import InboxMark, Payment, Refund, decode_payment, decode_refund, inbox_key, part_key
 from services.orders.payments import payment_rules
-from services.orders.payments.loading import OpenProvider
-from services.orders.payments.provider import AMOUNT_MAX, InvalidWebhook, News, Operation, Provider, WebhookEvent
+from services.orders.payments.methods import PaymentMethods
+from services.orders.payments.provider import (
+    AMOUNT_MAX,
+    InvalidWebhook,
+    News,
+    Operation,
+    ProviderUnknown,
+    WebhookEvent,
+    parts_of_key,
+)
 from services.orders.payments.results import WAIT_MAX_S, PaymentResults
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer
@@ -37,7 +44,6 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
-from services.shared.web.connections import outgoing
 from services.shared.web.endpoints import Access, Call, Query, get, post
 from services.shared.web.etags import client_has, etag, tagged_response
 from services.shared.web.in_flight import read_body
@@ -65,10 +71,12 @@ ReturnUrl = Annotated[
 
 
 class PaymentInput(RequestBody, frozen=True):
-    """An attempt to pay an order. `token` stands for the customer's card or account. The customer's browser gets it
-    from the payment provider."""
+    """An attempt to pay an order. `provider` is one of `GET /v1/payment-methods`. Without it, the shop's first provider
+    is used. Send `token` only if the provider's flow is `token`. It stands for the customer's card, and the customer's
+    browser gets it from the provider."""
 
-    token: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"\A[!-~]+\Z", examples=["tok_ok"])]
+    provider: Annotated[str, Meta(max_length=40, examples=["sandbox"])] = ""
+    token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""
     capture: CaptureMode = CaptureMode.AUTOMATIC
     return_url: ReturnUrl | None = None
 
@@ -76,6 +84,11 @@ class PaymentInput(RequestBody, frozen=True):
         """Raise `Problem` `forbidden` if the caller may not pay in this way."""
         if self.capture is CaptureMode.MANUAL and not caller.is_staff:
             raise Problem("forbidden", "Only staff may use manual capture")
+
+
+class MethodsQuery(Query, frozen=True):
+    amount: Annotated[Amount, Meta(description="The amount to pay, in minor units.", examples=[1000])]
+    currency: Currency
 
 
 class WaitQuery(Query, frozen=True):
@@ -109,16 +122,33 @@ class SettlementInput(RequestBody, frozen=True):
 
 
 class PaymentEndpoints:
-    def __init__(self, orders: OrderStore, results: PaymentResults) -> None:
+    def __init__(self, orders: OrderStore, results: PaymentResults, methods: PaymentMethods) -> None:
+        self._methods = methods
         self._orders = orders
         self._results = results
+
+    @get("/v1/payment-methods", {200: list[PaymentMethodBody]}, reads_token=False)
+    async def list_payment_methods(self, call: Call, query: MethodsQuery) -> web.Response:
+        """List the ways to pay an amount
+
+        A provider is left out if it does not take the currency, or if the amount is too small or too large for it. So
+        the list may be empty.
+        """
+        return json_response(encode(self._methods.offered(query.amount, query.currency)))
 
     @post(
         "/v1/orders/{id}/payments",
         {201: PaymentBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        problems=("forbidden", "order_state", "payment_in_progress", "too_many_payments"),
+        problems=(
+            "forbidden",
+            "order_state",
+            "payment_in_progress",
+            "too_many_payments",
+            "payment_method_unavailable",
+            "amount_too_small",
+        ),
     )
     async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Answer:
         """Pay an order
@@ -136,7 +166,8 @@ class PaymentEndpoints:
 
         def pay(draft: Draft) -> Payment:
             body.check_allowed(call.caller)
-            return payment_rules.pay(draft, body.token, body.capture, body.return_url or "")
+            method = self._methods.chosen(body.provider, body.token, body.capture)
+            return payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
 
         return await self._orders.change(call.command, call.caller, id, pay)
 
@@ -234,54 +265,52 @@ class PaymentEndpoints:
 
 
 class WebhookEndpoints:
-    def __init__(self, store: kvstore.Client, open_provider: OpenProvider) -> None:
+    def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
         self._store = store
-        self._open_provider = open_provider
-        self._provider: Provider
+        self._methods = methods
         self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
-
-    async def running(self, _: web.Application) -> AsyncIterator[None]:
-        """Open the provider with an HTTP client, and close the client at the end. For aiohttp's `cleanup_ctx`."""
-        async with aiohttp.ClientSession(connector=outgoing()) as session:
-            self._provider = self._open_provider(session)
-            yield
 
     @post(
         "/v1/webhooks/{provider}",
-        {204: None},
+        {204: None, 200: None},
         reads_token=False,
         signed=True,
-        problems=("invalid_webhook", "body_timeout"),
+        problems=("invalid_webhook", "body_timeout", "provider_unavailable"),
     )
     async def take_webhook(self, call: Call, provider: Annotated[str, Meta(max_length=40)]) -> web.Response:
-        """Receive a webhook of the payment provider
+        """Receive a webhook of a payment provider
 
         Only for the provider: the request must have its signature. If an event comes twice, the second one has no
-        effect.
+        effect. The answer is the one that the provider expects.
         """
-        if provider != self._provider.name:
+        found = self._methods.providers.get(provider)
+        if found is None:
             raise Problem("not_found", "There is no provider of this name")
         body = await read_body(call.request)
         try:
-            event = self._provider.verify(call.request.headers, body, time.time())
+            webhook = await found.verify(call.request.headers, body, time.time())
         except InvalidWebhook as error:
             raise Problem("invalid_webhook", str(error)) from None
-        if event is not None and not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
-            await self._take(event)
-        return web.Response(status=204)
+        except ProviderUnknown:
+            raise Problem("provider_unavailable", "The event could not be checked now: send it again") from None
+        for event in webhook.events:
+            if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
+                await self._take(provider, event)
+        if webhook.body:
+            return web.Response(status=webhook.status, body=webhook.body, content_type="text/plain")
+        return web.Response(status=webhook.status)
 
-    async def _take(self, event: WebhookEvent) -> None:
+    async def _take(self, provider: str, event: WebhookEvent) -> None:
         """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
         restore, the store may not know the event's request. Then the worker compares the charge with the payment."""
-        order, attempt, operation = event.key.split(":")
-        name, _, count = operation.partition("-")
-        is_refund = name == Operation.REFUND
-        order_id, number = int(order), int(count or 1) if is_refund else int(attempt)
-        key = inbox_key(self._provider.name, event.id)
+        order_id, attempt, name, count = parts_of_key(event.key)
+        is_refund = name is Operation.REFUND
+        number = count if is_refund else attempt
+        key = inbox_key(provider, event.id)
         mark, part = await read_keys(
             self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
         )
-        kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, int(attempt)), False
+        kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
         if part is not None and is_refund:
             kind, subject = REFUND_JOB, payment_subject(order_id, number)
             is_stored = decode_refund(part.value).state is not RefundState.PENDING

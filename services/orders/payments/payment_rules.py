@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import CaptureMode, RefundOrigin
+from services.contracts.orders import CaptureMode, PaymentFlow, RefundOrigin
 from services.contracts.prices import price_without
 from services.contracts.states import (
     IN_FLIGHT,
@@ -32,7 +32,16 @@ from services.contracts.states import (
 )
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
 from services.orders.order.records import Order, Payment, Refund, StockHeld
-from services.orders.payments.provider import Charge, DeclineCode, Operation, next_request_key, request_key
+from services.orders.payments.provider import (
+    Ability,
+    Charge,
+    DeclineCode,
+    Method,
+    Operation,
+    RequiresAction,
+    next_request_key,
+    request_key,
+)
 from services.shared.problems import Problem, field_problem
 
 # A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
@@ -58,14 +67,17 @@ HOLD_LOST: Final = "hold_lost"
 # have to write to the customer, and a weekend may pass before the customer reads it.
 PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
 
+_NO_ACTION: Final = {"action_url": "", "action_qr": "", "instructions": ""}
+
 
 # --- commands of customers and staff ----------------------------------------------------------------------------------
 
 
-def pay(draft: Draft, token: str, capture: CaptureMode, return_url: str = "") -> Payment:
+def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_url: str = "") -> Payment:
     """Begin an attempt to pay the order. If another attempt is in progress, it is voided, and the new one is sent after
     that. So the provider never holds money for both. If the other one has taken the money by then, it pays the order,
-    and the new one is not sent. Raises `Problem`: `order_state`, `payment_in_progress`, `too_many_payments`."""
+    and the new one is not sent. Raises `Problem`: `order_state`, `payment_in_progress`, `too_many_payments`,
+    `payment_method_unavailable`, `amount_too_small`."""
     order = draft.order
     if order.state is not OrderState.PENDING_PAYMENT:
         raise Problem("order_state", f"An order that is {order.state} cannot be paid")
@@ -73,21 +85,27 @@ def pay(draft: Draft, token: str, capture: CaptureMode, return_url: str = "") ->
         raise Problem("order_state", "The time to pay this order is over")
     if order.payments >= PAYMENTS_MAX:
         raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} attempts to pay it")
-    _make_way(draft, token)
-    payment = new_payment(draft.order, draft.now_ms, token, capture, return_url)
+    _make_way(draft, method, token)
+    payment = new_payment(draft.order, draft.now_ms, method, token, capture, return_url)
     draft.set(payments=payment.attempt)
     return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
 
 
-def new_payment(order: Order, now_ms: int, token: str, capture: CaptureMode, return_url: str) -> Payment:
-    """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`."""
+def new_payment(
+    order: Order, now_ms: int, method: Method, token: str, capture: CaptureMode, return_url: str
+) -> Payment:
+    """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`. Raises
+    `Problem`: `amount_too_small`, `payment_method_unavailable`."""
+    amount, amounts = order.owed, method.amounts(order.currency)
+    if amount not in amounts:
+        raise _not_payable(order, method, amounts)
     attempt = order.payments + 1
     return Payment(
         order_id=order.id,
         attempt=attempt,
         user_id=order.user_id,
         state=PAYMENT.next(None, PaymentEvent.QUEUE if order.live_payment else PaymentEvent.CREATE),
-        amount=order.owed,
+        amount=amount,
         currency=order.currency,
         token=token,
         capture=capture,
@@ -95,15 +113,31 @@ def new_payment(order: Order, now_ms: int, token: str, capture: CaptureMode, ret
         created_ms=now_ms,
         updated_ms=now_ms,
         return_url=return_url.replace("{order_id}", str(order.id)),
+        provider=method.name,
+        flow=method.flow,
+        has_one_capture=capture is CaptureMode.MANUAL and Ability.SEVERAL_CAPTURES not in method.abilities,
+        expires_ms=0
+        if method.flow is PaymentFlow.TOKEN
+        else max(order.expires_ms, order.created_ms + method.pay_within_ms),
     )
 
 
-def _make_way(draft: Draft, token: str) -> None:
+def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
+    if amounts and order.owed < amounts.start:
+        least = amount_text(amounts.start, order.currency)
+        return Problem("amount_too_small", f"{method.title} takes at least {least}: order more, or pay in another way")
+    limit = f"at most {amount_text(amounts[-1], order.currency)}" if amounts else f"no {order.currency}"
+    return Problem("payment_method_unavailable", f"{method.title} takes {limit}: pay in another way")
+
+
+def _make_way(draft: Draft, method: Method, token: str) -> None:
     """End the payments in progress, because the customer tries another card. Raises `Problem` `payment_in_progress` if
     the same card is being charged (a form was sent twice), or if money was taken."""
     live, waiting = draft.live_payment, draft.waiting_payment
     for payment in (live, waiting):
-        if payment is not None and payment.state in _SENDING and payment.token == token and not payment.is_unwanted:
+        if payment is None or (payment.provider, payment.token) != (method.name, token):
+            continue
+        if payment.state in _SENDING and not payment.is_unwanted:
             raise Problem("payment_in_progress", f"Payment {payment.attempt} is charging the same card: wait for it")
     if live is not None and live.state not in _GIVES_WAY:
         raise Problem("payment_in_progress", f"The money of payment {live.attempt} is being refunded: wait for it")
@@ -289,10 +323,17 @@ def lost(draft: Draft, attempt: int) -> None:
         draft.move(payment, PaymentEvent.GET_NO_ANSWER)
 
 
-def action_required(draft: Draft, attempt: int, charge: str, url: str) -> None:
-    """The customer has to open `url` and confirm the payment."""
+def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
+    """The customer has to act: on a page of the provider, with a QR code, or by instructions."""
     payment = draft.find(Payment, attempt)
-    draft.move(payment, PaymentEvent.REQUIRE_ACTION, charge=charge, action_url=url)
+    draft.move(
+        payment,
+        PaymentEvent.REQUIRE_ACTION,
+        charge=action.charge_id,
+        action_url=action.url,
+        action_qr=action.qr,
+        instructions=action.instructions,
+    )
     wait_for_customer(draft, attempt)
 
 
@@ -322,7 +363,7 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         captured(draft, attempt, charge)
         return
     payment = draft.find(Payment, attempt)
-    payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, action_url="")
+    payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, **_NO_ACTION)
     order = draft.order
     draft.set(authorised=charge.authorised)
     is_wanted = not payment.is_unwanted and order.state is OrderState.PENDING_PAYMENT
@@ -351,7 +392,7 @@ def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "
     """The provider declined the payment, and this is final."""
     payment = draft.find(Payment, attempt)
     charge = charge or payment.charge
-    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, action_url="", charge=charge)
+    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_NO_ACTION, charge=charge)
     settle(draft)
 
 
@@ -365,7 +406,7 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     taken = draft.order.captured + charge.captured - payment.captured
     draft.set(authorised=charge.authorised, captured=taken)
     payment = draft.move(
-        payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, action_url=""
+        payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_NO_ACTION
     )
     if draft.order.state is OrderState.PENDING_PAYMENT and charge.captured >= draft.order.owed:
         confirm(draft)
@@ -423,7 +464,7 @@ def hold_lost(draft: Draft, attempt: int) -> None:
 def voided(draft: Draft, attempt: int) -> None:
     """The void has succeeded: the provider no longer holds the amount."""
     payment = draft.find(Payment, attempt)
-    draft.move(payment, PaymentEvent.FINISH_VOID, action_url="")
+    draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION)
     draft.set(authorised=0)
     settle(draft)
 
@@ -468,6 +509,8 @@ def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
 def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
     """Store the payment with these changes, and the job that sends its next request."""
     draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt))
+    if "request_key" in changes:
+        changes["requested_ms"] = draft.now_ms
     return draft.put(payment, **changes)
 
 

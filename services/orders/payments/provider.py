@@ -1,18 +1,23 @@
 """The interface that every payment provider's adapter implements.
 
+A shop may have several providers, and each payment names its own. `Method` says what a provider can do.
+
 Rules for callers
-1. Each request has an idempotency key, `order:attempt:operation` (`request_key`). Store the key **before** you call the
-   provider. If you send a request again, send the same key and the same content. A provider acts on a key only once.
-2. There are four answers: `Succeeded`, `Declined`, `RequiresAction`, `Pending`. The last two end some time later in one
-   of the first two. A webhook tells when. `find` tells the present state at any time.
-3. `ProviderUnknown` means that nobody knows whether the request took effect. Ask with `find`. Never treat it as a
+1. Each request has an idempotency key, `order:attempt:operation` (`request_key`). Store the key and the time **before**
+   you call the provider. If you send a request again, send the same key and the same content.
+2. A provider acts on a key only once, but it may forget keys (`Method.keys_kept_ms`). So if a request may have been
+   sent before, ask with `find` first. `find` does not forget.
+3. There are four answers: `Succeeded`, `Declined`, `RequiresAction`, `Pending`. The last two end some time later in one
+   of the first two. A refund that has succeeded may still fail. `find` tells the present state at any time.
+4. `ProviderUnknown` means that nobody knows whether the request took effect. Ask with `find`. Never treat it as a
    failure.
-4. `ProviderRefused` means that the request had no effect.
-5. A webhook's event only tells you to look. Events may come twice, late, out of order, or never. The event names a key:
+5. `ProviderRefused` means that the request had no effect. An earlier copy of it may have had one.
+6. A webhook's event only tells you to look. Events may come twice, late, out of order, or never. The event names a key:
    call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
 
 `find` returns None if the provider has not acted on the key. The request may still be on its way, so it may take effect
-later. To be certain, send the same request again and use its answer. If the payment is no longer wanted, void it then.
+later. To be certain, send the same request again and use its answer. Or void it, if the provider has
+`Ability.VOID_UNSEEN`.
 
 Money is an integer of minor units (cents) and a currency. docs/payments.md says what an adapter must do.
 """
@@ -26,13 +31,17 @@ from typing import Final, Protocol, runtime_checkable
 
 from msgspec import Struct
 
+from services.contracts.orders import PaymentFlow
+
 AMOUNT_MAX: Final = 2**53 - 1  # exact in JavaScript; the same limit as an order's total
 TOKEN_CHARS_MAX: Final = 200
 LIST_MAX: Final = 100
 
 _CURRENCY: Final = re.compile(r"\A[A-Z]{3}\Z")
 _EVENT_CHARS_MAX: Final = 255  # the id becomes a part of a key in the store. Real providers need some 40
-_KEY: Final = re.compile(r"\A[0-9]{1,16}:[0-9]{1,6}:[a-z]{4,9}(-[0-9]{1,6})?\Z")
+_NAME: Final = re.compile(r"\A[a-z][a-z0-9_]{0,39}\Z")
+_PLAIN_KEY: Final = re.compile(r"\A([0-9]{1,16})N([0-9]{1,6})([ACVR])([1-9][0-9]{0,5})\Z")
+_KEY: Final = re.compile(r"\A[0-9]{1,16}:[0-9]{1,6}:(authorise|capture|void|refund)(-[1-9][0-9]{0,5})?\Z")
 
 
 class Operation(StrEnum):
@@ -46,6 +55,45 @@ class Ability(StrEnum):
     """Something that not every provider can do."""
 
     CAPTURE_AT_ONCE = "capture_at_once"  # authorise and capture in one request: `Authorise.capture`
+    CAPTURE_LATER = "capture_later"  # hold an amount, and take it with `capture`
+    SEVERAL_CAPTURES = "several_captures"  # the rest stays held after a capture. Otherwise the provider releases it
+    VOID_UNSEEN = "void_unseen"  # void a payment that has not arrived. If it arrives later, it has no effect
+
+
+class Method(Struct, frozen=True, kw_only=True):
+    """A way to pay, as its provider declares it. Amounts are in minor units, and times in milliseconds.
+
+    - `name` is stored in each payment, and is part of the webhooks' path. So it must never change.
+    - `title` is for customers, in English: "Card".
+    - `abilities` has at least one of `CAPTURE_AT_ONCE` and `CAPTURE_LATER`.
+    - `currencies`: the currencies that the provider takes. If it is empty, it takes all.
+    - `least`, `most`: the smallest and the largest amount of a payment, by currency. "" stands for all others.
+    - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
+    - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
+    """
+
+    name: str
+    title: str
+    flow: PaymentFlow
+    abilities: frozenset[Ability]
+    currencies: frozenset[str] = frozenset()
+    least: Mapping[str, int] = {}
+    most: Mapping[str, int] = {}
+    keys_kept_ms: int = 0
+    pay_within_ms: int = 0
+
+    def __post_init__(self) -> None:
+        if not _NAME.match(self.name):
+            raise ValueError(f"a provider's name has at most 40 small letters, digits and _, not {self.name!r}")
+        if self.abilities.isdisjoint((Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER)):
+            raise ValueError(f"the provider {self.name} must be able to capture: at once, or later")
+
+    def amounts(self, currency: str) -> range:
+        """Return the amounts that can be paid in a currency. There are none if the provider does not take it."""
+        if self.currencies and currency not in self.currencies:
+            return range(0)
+        least, most = self.least, self.most
+        return range(least.get(currency) or least.get("", 1), (most.get(currency) or most.get("", AMOUNT_MAX)) + 1)
 
 
 def request_key(order_id: int, attempt: int, operation: Operation, number: int = 1) -> str:
@@ -60,9 +108,34 @@ def request_key(order_id: int, attempt: int, operation: Operation, number: int =
 def next_request_key(key: str) -> str:
     """Return the key with which to request the same operation again, after the provider has refused it under `key`. A
     refusal is the final answer to its key."""
+    order, attempt, operation, number = parts_of_key(key)
+    return request_key(order, attempt, operation, number + 1)
+
+
+def parts_of_key(key: str) -> tuple[int, int, Operation, int]:
+    """Return the arguments with which `request_key` made a key."""
     order, attempt, operation = key.split(":")
     name, _, number = operation.partition("-")
-    return request_key(int(order), int(attempt), Operation(name), int(number or 1) + 1)
+    return int(order), int(attempt), Operation(name), int(number or 1)
+
+
+def payment_key(key: str) -> str:
+    """Return the key of the authorisation of the payment to which a request belongs."""
+    return request_key(*parts_of_key(key)[:2], Operation.AUTHORISE)
+
+
+def plain_key(key: str) -> str:
+    """Return a key as at most 30 digits and capitals, for a provider that limits the form of keys: `12N1R2`."""
+    order, attempt, operation, number = parts_of_key(key)
+    return f"{order}N{attempt}{operation[0].upper()}{number}"
+
+
+def key_from_plain(text: str) -> str | None:
+    """Return the key from which `plain_key` made `text`, or None if it did not make it."""
+    if (found := _PLAIN_KEY.match(text)) is None:
+        return None
+    operation = next(one for one in Operation if one[0].upper() == found[3])
+    return request_key(int(found[1]), int(found[2]), operation, int(found[4]))
 
 
 def is_request_key(text: str) -> bool:
@@ -93,20 +166,28 @@ class _Amount(_Request, frozen=True, kw_only=True):
 
 
 class Authorise(_Amount, frozen=True, kw_only=True):
-    """Hold an amount on the customer's card or account. `token` stands for the card: the customer's browser gets it
-    from the provider, so the shop never sees a card number. `reference` is shown to people. After a `RequiresAction`
-    the provider sends the customer to `return_url`. With `capture` the provider also takes the whole amount, as soon as
-    it is authorised. Only a provider with `Ability.CAPTURE_AT_ONCE` gets such a request."""
+    """Hold an amount on the customer's card or account. With `capture` the provider also takes the whole amount, as
+    soon as it is authorised. `capture` is always one that the provider's abilities allow.
 
-    token: str
+    - `token` stands for the card, and is empty unless the flow is `token`. The customer's browser gets it from the
+      provider, so the shop never sees a card number.
+    - `reference` is shown to people. `user_id` is the owner of the order.
+    - After a `RequiresAction` the provider sends the customer to `return_url`.
+    - `expires_ms` is the end of the time to pay, or 0 if the flow is `token`. The provider's page may live longer: the
+      shop voids the payment then.
+    """
+
     reference: str
+    token: str = ""
     return_url: str = ""
     capture: bool = False
+    user_id: int = 0
+    expires_ms: int = 0
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not 0 < len(self.token) <= TOKEN_CHARS_MAX:
-            raise ValueError(f"a payment token must have 1 to {TOKEN_CHARS_MAX} characters")
+        if len(self.token) > TOKEN_CHARS_MAX:
+            raise ValueError(f"a payment token must have at most {TOKEN_CHARS_MAX} characters")
 
 
 class Capture(_Amount, frozen=True, kw_only=True):
@@ -117,7 +198,10 @@ class Capture(_Amount, frozen=True, kw_only=True):
 
 class Void(_Request, frozen=True, kw_only=True):
     """Cancel an authorisation of which nothing was captured, or one that still waits for the customer or is pending. If
-    the provider cannot cancel a pending one, it refuses. Then ask again later, with another key."""
+    the provider cannot cancel a pending one, it refuses. Then ask again later, with another key.
+
+    A provider with `Ability.VOID_UNSEEN` may get an empty `charge`. Then it voids the payment of `payment_key(key)`,
+    whether that has arrived or not."""
 
     charge: str
 
@@ -126,6 +210,19 @@ class Refund(_Amount, frozen=True, kw_only=True):
     """Give back the captured amount, or part of it."""
 
     charge: str
+
+
+class Lookup(_Request, frozen=True):
+    """All that the shop knows of a request, so that an adapter can find it without the provider's idempotency keys.
+
+    - `sent_ms`: the request was not sent before this time, in milliseconds since 1970 by the shop's clock.
+    - `charge`, `refund`: the provider's ids, as far as the shop knows them. With an id, retrieve the thing. Without
+      one, list what was made since `sent_ms`, and look for the key.
+    """
+
+    sent_ms: int = 0
+    charge: str = ""
+    refund: str = ""
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -181,7 +278,8 @@ class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):
 
 
 class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
-    """The provider said no, and this is final for the key. The request held, took or gave back nothing."""
+    """The provider said no. The request held, took or gave back nothing. `find` also answers this for a refund that
+    had succeeded, and has failed since."""
 
     code: DeclineCode
     detail: str
@@ -189,10 +287,13 @@ class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
 
 
 class RequiresAction(Struct, frozen=True, tag_field="status", tag="requires_action"):
-    """The customer must first open `url` and confirm the payment (3-D Secure)."""
+    """The customer must act first: open `url` (the provider's page, or 3-D Secure), scan a QR code of the text `qr`, or
+    follow `instructions` (plain text, such as the shop's bank account). At least one of them is set."""
 
     charge_id: str
-    url: str
+    url: str = ""
+    qr: str = ""
+    instructions: str = ""
 
 
 class Pending(Struct, frozen=True, tag_field="status", tag="pending"):
@@ -263,6 +364,15 @@ class WebhookEvent(Struct, frozen=True):
             raise InvalidWebhook("body_invalid", "The event is not about a request of this shop")
 
 
+class Webhook(Struct, frozen=True):
+    """A webhook that comes from the provider. `events` are those that concern the shop. When they are stored, the shop
+    answers with `status` and with `body` as plain text."""
+
+    events: tuple[WebhookEvent, ...] = ()
+    status: int = 204
+    body: bytes = b""
+
+
 class InvalidWebhook(Exception):
     """The webhook does not come from the provider, was changed on its way, or is too old. Answer 400, and change
     nothing."""
@@ -284,12 +394,8 @@ class Provider(Protocol):
     The four operations raise `ProviderUnknown` and `ProviderRefused`. `find` raises only `ProviderUnknown`."""
 
     @property
-    def name(self) -> str:
-        """The provider's name. It is part of keys in the store (`inbox/{name}/{event}`), and of the webhooks' path."""
-
-    @property
-    def abilities(self) -> frozenset[Ability]:
-        """The abilities of the provider beyond the four operations."""
+    def method(self) -> Method:
+        """The provider's name, and what it can do. It does not change while the process runs."""
 
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result: ...
 
@@ -299,14 +405,14 @@ class Provider(Protocol):
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result: ...
 
-    async def find(self, key: str, *, traceparent: str | None = None) -> Result | None:
-        """Return the present result of the request with this key, or None if the provider refused it or has not acted
-        on it. The answer must not come from a cache."""
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        """Return the present result of a request, or None if the provider refused it or has not acted on it. The answer
+        must not come from a cache or a search index, and must be right after the provider has forgotten the key."""
 
-    def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> WebhookEvent | None:
-        """Check a webhook and return its event, or None if the event does not concern the shop. `headers` must find
-        names in any case, as aiohttp's headers do. `now_s` is the time now, in seconds since 1970. Raises
-        `InvalidWebhook`."""
+    async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
+        """Check a webhook, and return its events and its answer. If the webhook has only an id, ask the provider here.
+        `headers` must find names in any case, as aiohttp's headers do. `now_s` is the time now, in seconds since 1970.
+        Raises `InvalidWebhook`, and `ProviderUnknown` if the provider has to send it again later."""
 
 
 class ChargeEntry(Struct, frozen=True):

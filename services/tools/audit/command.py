@@ -109,5 +109,5 @@ def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
 
 def _books(provider: Provider) -> Books:
     if not isinstance(provider, Books):
-        raise CannotAudit(f"the provider {provider.name} has no books to read: it does not implement `Books`")
+        raise CannotAudit(f"the provider {provider.method.name} has no books to read: it does not implement `Books`")
     return provider

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.orders import CaptureMode
@@ -15,8 +15,9 @@ from services.contracts.states import OrderState
 from services.orders.job_handlers import OrderJobs
 from services.orders.order.draft import Draft, FullOrder, creation, parts_of
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import DECODERS, EVENTS, Order, OrderLine, decode_event, order_key
+from services.orders.order.records import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
 from services.orders.payments import payment_rules
+from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Ability, Charge, Succeeded
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Prepare
@@ -57,11 +58,15 @@ class _Store(Shelf):
         return kvstore.TxnResult(self.revision, holds, found)
 
 
+def pay(draft: Draft, *arguments: Any) -> Payment:
+    return payment_rules.pay(draft, CARD, *arguments)
+
+
 class OrderStory(Transcript):
     """It also plays the provider, and the `IdempotentRequest` of a member of staff."""
 
     staff = _STAFF
-    abilities: frozenset[Ability] = frozenset()
+    method = replace(CARD, abilities=frozenset({Ability.CAPTURE_LATER, Ability.SEVERAL_CAPTURES}))
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,7 +84,7 @@ class OrderStory(Transcript):
         for number in ("reserved", "on_hand"):
             self.store.write([kvstore.Add(f"orders/stock/{one.sku}/{number}".encode(), one.quantity) for one in _LINES])
         if state != "placed":
-            await self.do(payment_rules.pay, "visa", CaptureMode.MANUAL)
+            await self.do(pay, "visa", CaptureMode.MANUAL)
         if state in ("authorised", "captured"):
             await self.work(charged())
         if state == "captured":

@@ -18,8 +18,8 @@ import kvstore
 from services.orders.app import Settings
 from services.orders.job_handlers import OrderJobs
 from services.orders.order.records import decode_order, order_key
-from services.orders.payments.provider import Provider
-from services.orders.payments.sandbox import SandboxProvider
+from services.orders.payments.adapters.sandbox import CARD, SandboxProvider
+from services.orders.payments.provider import Ability, Provider
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
@@ -71,7 +71,7 @@ class PaidShop:
             self.psp = TestServer(await stack.enter_async_context(sandbox(options)))
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
-            settings = Settings(provider=self.open_provider, pay_within_s=self._pay_within_s)
+            settings = Settings(providers=[self.open_provider], pay_within_s=self._pay_within_s)
             self.shop = Shop(
                 self._store,
                 store_of_users=self._store_of_users,
@@ -103,7 +103,8 @@ class PaidShop:
     def capture_separately(self) -> None:
         """From now on, the provider does not declare that it can capture at once."""
         assert isinstance(self.provider, SandboxProvider)
-        self.provider.abilities = frozenset()
+        abilities = CARD.abilities - {Ability.CAPTURE_AT_ONCE}
+        self.provider.method = msgspec.structs.replace(CARD, abilities=abilities)
 
     def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
         store = as_program(self._store, "worker")

@@ -36,6 +36,8 @@ from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft, FullOrder
 from services.orders.order.records import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
 from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.adapters.sandbox import CARD
+from services.orders.payments.provider import RequiresAction
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -187,7 +189,7 @@ class OrderRules(RuleBasedStateMachine):
     @rule(capture=st.sampled_from(CaptureMode), card=st.sampled_from(["tok", "tok", "another"]))
     def pay(self, capture: CaptureMode, card: str = "tok") -> None:
         before = self.full_order()
-        if self.command(lambda draft: payment_rules.pay(draft, card, capture)):
+        if self.command(lambda draft: payment_rules.pay(draft, CARD, card, capture)):
             assert self.now_ms < before.order.expires_ms
             assert not any(one.captured for one in before.payments.values())
             if before.order.live_payment in self.full_order().payments and before.order.live_payment:
@@ -494,7 +496,9 @@ class OrderRules(RuleBasedStateMachine):
                     payment_rules.declined(draft, attempt, "insufficient_funds", "")
                 case "action":
                     if payment.state != "requires_action":
-                        payment_rules.action_required(draft, attempt, account.id, "https://bank.example")
+                        payment_rules.action_required(
+                            draft, attempt, RequiresAction(account.id, "https://bank.example")
+                        )
                     else:
                         payment_rules.wait_for_customer(draft, attempt, job.due_ms)
                 case "pending" if draft.payments[attempt].is_unwanted:
@@ -548,7 +552,10 @@ class OrderRules(RuleBasedStateMachine):
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         answer, expected = [
             (lambda draft: payment_rules.hold_lost(draft, attempt), {"authorised", "capturing"}),
-            (lambda draft: payment_rules.action_required(draft, attempt, "ch-x", "u"), {"authorising", "unknown"}),
+            (
+                lambda draft: payment_rules.action_required(draft, attempt, RequiresAction("ch-x", "u")),
+                {"authorising", "unknown"},
+            ),
             (
                 lambda draft: payment_rules.authorised(draft, attempt, charge),
                 {"authorising", "unknown", "requires_action"},

@@ -12,6 +12,7 @@ from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft
 from services.orders.payments import payment_rules
+from services.orders.payments.adapters.sandbox import CARD
 from services.shared.problems import Problem
 from tests.services.orders.order_rules import OrderRules
 
@@ -48,18 +49,21 @@ def test_the_number_of_attempts_to_pay_is_limited(rules: OrderRules) -> None:
     """The limit here is three attempts."""
     rules.begin([1], [3], CaptureMode.AUTOMATIC, 0)
     for _ in range(3):
-        assert refusal(rules, lambda draft: payment_rules.pay(draft, "tok", CaptureMode.AUTOMATIC)) == ""
+        assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
         rules.work(0, "declined", 0, lost=False, twice=False)
-    assert refusal(rules, lambda draft: payment_rules.pay(draft, "tok", CaptureMode.AUTOMATIC)) == "too_many_payments"
+    assert (
+        refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC))
+        == "too_many_payments"
+    )
 
 
 def test_an_order_can_only_be_paid_before_it_expires(rules: OrderRules) -> None:
     rules.begin([1], [3], CaptureMode.AUTOMATIC, 0)
     expires_ms = rules.order.expires_ms
     rules.now_ms = expires_ms
-    assert refusal(rules, lambda draft: payment_rules.pay(draft, "tok", CaptureMode.AUTOMATIC)) == "order_state"
+    assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == "order_state"
     rules.now_ms = expires_ms - 1
-    assert refusal(rules, lambda draft: payment_rules.pay(draft, "tok", CaptureMode.AUTOMATIC)) == ""
+    assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
 
 
 def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:

@@ -15,9 +15,9 @@ from services.orders.order import order_store
 from services.orders.order.cancellation_rules import cancel, cancel_lines
 from services.orders.order.draft import Draft
 from services.orders.payments import payment_rules
-from services.orders.payments.payment_rules import capture, pay, refund, settle_outside
+from services.orders.payments.adapters.sandbox import CARD
+from services.orders.payments.payment_rules import capture, refund, settle_outside
 from services.orders.payments.provider import (
-    Ability,
     Charge,
     DeclineCode,
     Declined,
@@ -27,7 +27,7 @@ from services.orders.payments.provider import (
     RequiresAction,
     Succeeded,
 )
-from tests.services.helpers.order_story import PAY_BY_MS, TOTAL, TRACE, OrderStory, charged
+from tests.services.helpers.order_story import PAY_BY_MS, TOTAL, TRACE, OrderStory, charged, pay
 
 AUTOMATIC = CaptureMode.AUTOMATIC
 ACTION, PENDING = RequiresAction("ch", "https://bank.example"), Pending("ch")
@@ -98,7 +98,7 @@ async def test_authorisations(story: OrderStory) -> None:
         await do(pay, "visa", AUTOMATIC)
         await work(charged(taken))
 
-    story.abilities = frozenset({Ability.CAPTURE_AT_ONCE})
+    story.method = CARD
     await story.begin("One request takes the money. It is refused as a copy, but the first one has had its effect")
     await do(pay, "visa", AUTOMATIC, "https://shop.example/{order_id}")
     await work(REFUSED, charged(TOTAL))

@@ -57,9 +57,9 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
             await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
         assert shown == [f"Bearer {NEW}"]
         now_s = time.time()
-        provider.verify(sign([secret_of(NEW.encode())], "e", body, now_s), body, now_s)
+        await provider.verify(sign([secret_of(NEW.encode())], "e", body, now_s), body, now_s)
         with pytest.raises(InvalidWebhook):
-            provider.verify(sign([secret_of(OLD.encode())], "e", body, now_s), body, now_s)
+            await provider.verify(sign([secret_of(OLD.encode())], "e", body, now_s), body, now_s)
 
 
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:

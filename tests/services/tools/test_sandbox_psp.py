@@ -12,10 +12,12 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import (
     Authorise,
     Capture,
     Declined,
+    Lookup,
     Operation,
     ProviderRefused,
     ProviderUnknown,
@@ -24,7 +26,6 @@ from services.orders.payments.provider import (
     Succeeded,
     Void,
 )
-from services.orders.payments.sandbox import SandboxProvider
 from services.tools.sandbox_psp.connection_faults import ConnectionFaults
 from services.tools.sandbox_psp.failures import CARDS, OF_ANSWERS, TOKENS, Failure, Failures, Plan, Settings
 from services.tools.sandbox_psp.records import OperationKind
@@ -42,7 +43,7 @@ async def found(provider: SandboxProvider, key: str) -> Result:
     results: list[Result] = []
 
     async def there() -> bool:
-        result = await provider.find(key)
+        result = await provider.find(Lookup(key))
         results.extend([result] if result is not None else [])
         return bool(results)
 
@@ -237,7 +238,7 @@ async def test_failing_answers_by_token(tmp_path: Path, failure: Failure) -> Non
         with pytest.raises(ProviderUnknown):
             await psp.impatient.authorise(payment)
         assert (await psp.counted("failures")) == {failure: 1}
-        at_first = await psp.provider.find(payment.key)
+        at_first = await psp.provider.find(Lookup(payment.key))
         assert (at_first is not None) == (failure in ACTED_ON)
         again = await psp.provider.authorise(payment)
         assert isinstance(again, Succeeded)
@@ -265,10 +266,10 @@ async def test_failing_answers_to_later_operations(tmp_path: Path, operation: Op
 
         with pytest.raises(ProviderUnknown):
             await ask(psp.impatient)
-        assert (await psp.provider.find(key) is not None) == (failure in ACTED_ON)
+        assert (await psp.provider.find(Lookup(key)) is not None) == (failure in ACTED_ON)
         done = await ask(psp.provider)
         assert isinstance(done, Succeeded)
-        assert await psp.provider.find(key) == done
+        assert await psp.provider.find(Lookup(key)) == done
         assert done.charge.refunded == (1000 if operation is Operation.REFUND else 0)
 
 
@@ -279,10 +280,10 @@ async def test_a_request_can_be_carried_out_after_its_caller_gave_up(tmp_path: P
         for payment in (alone, with_copy):
             with pytest.raises(ProviderUnknown):
                 await psp.connect(timeout_s=0.1).authorise(payment)
-            assert await psp.provider.find(payment.key) is None
+            assert await psp.provider.find(Lookup(payment.key)) is None
         copy = await psp.provider.authorise(with_copy)
         assert isinstance(await found(psp.provider, alone.key), Succeeded)
-        assert await psp.provider.find(with_copy.key) == copy
+        assert await psp.provider.find(Lookup(with_copy.key)) == copy
         assert len(await psp.provider.charges()) == 2
 
 
@@ -291,7 +292,7 @@ async def test_a_slow_answer(tmp_path: Path) -> None:
         payment = a_payment("tok_slow")
         with pytest.raises(ProviderUnknown):
             await psp.impatient.authorise(payment)
-        assert isinstance(await psp.provider.find(payment.key), Succeeded)
+        assert isinstance(await psp.provider.find(Lookup(payment.key)), Succeeded)
         await psp.ask("PUT", "/control/failures", json={"slow_ms": 50})
         started = time.monotonic()
         await psp.authorised(a_payment("tok_slow"))
@@ -328,7 +329,7 @@ async def test_with_a_rate_of_one_only_control_and_lists_work(tmp_path: Path, fa
                 await psp.provider.authorise(payment)
             assert await psp.counted("failures") == {failure: number}  # the adapter did not retry by itself
         with pytest.raises(ProviderUnknown):
-            await psp.provider.find(payment.key)
+            await psp.provider.find(Lookup(payment.key))
         assert len(await psp.provider.charges()) == (1 if failure in ACTED_ON else 0)
         await psp.ask("PUT", "/control/failures", json={})
         await psp.authorised(payment)

@@ -14,9 +14,11 @@ from typing import Any
 import aiohttp
 import pytest
 
+from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import (
     Authorise,
     Capture,
+    Lookup,
     Operation,
     ProviderRefused,
     ProviderUnknown,
@@ -25,7 +27,6 @@ from services.orders.payments.provider import (
     Succeeded,
     Void,
 )
-from services.orders.payments.sandbox import SandboxProvider
 from services.shared.web.serve import CannotServe
 from services.tools.sandbox_psp.failures import Failure, Settings
 from services.tools.sandbox_psp.journal import FILE_NAME, Journal, JournalDamaged
@@ -115,7 +116,8 @@ async def test_nothing_is_answered_before_it_is_on_the_disk(tmp_path: Path, monk
         first = asyncio.ensure_future(psp.provider.authorise(payment))
         assert await asyncio.to_thread(writing.wait, PATIENCE_S)
         others = [
-            asyncio.ensure_future(ask) for ask in (psp.provider.authorise(payment), psp.provider.find(payment.key))
+            asyncio.ensure_future(ask)
+            for ask in (psp.provider.authorise(payment), psp.provider.find(Lookup(payment.key)))
         ]
         answered, _ = await asyncio.wait([first, *others], timeout=0.2)
         assert not answered
@@ -139,12 +141,16 @@ async def test_after_a_failed_write_nothing_is_answered(tmp_path: Path, monkeypa
             broken.setattr(Journal, "_write", fail)
             with pytest.raises(ProviderUnknown):
                 await psp.provider.authorise(lost)
-        for ask in (psp.provider.authorise(lost), psp.provider.find(lost.key), psp.provider.find(kept.key)):
+        for ask in (
+            psp.provider.authorise(lost),
+            psp.provider.find(Lookup(lost.key)),
+            psp.provider.find(Lookup(kept.key)),
+        ):
             with pytest.raises(ProviderUnknown):
                 await ask
     async with Psp(tmp_path) as again:
-        assert isinstance(await again.provider.find(kept.key), Succeeded)
-        assert await again.provider.find(lost.key) is None
+        assert isinstance(await again.provider.find(Lookup(kept.key)), Succeeded)
+        assert await again.provider.find(Lookup(lost.key)) is None
 
 
 async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +177,7 @@ async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatc
             assert isinstance(await psp.provider.authorise(payment), Succeeded)
     async with Psp(tmp_path) as again:
         for payment in (before, *meanwhile):
-            assert isinstance(await again.provider.find(payment.key), Succeeded)
+            assert isinstance(await again.provider.find(Lookup(payment.key)), Succeeded)
 
 
 async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> None:
@@ -207,7 +213,7 @@ async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> 
             journal.write(b'0a1b2c3d {"charge":{"id":"ch_00')  # a write that was cut in two by the kill
         async with psp:
             for key, charge in before.items():
-                result = await provider.find(key)
+                result = await provider.find(Lookup(key))
                 assert isinstance(result, Succeeded)
                 assert result.charge.id == charge
             await asyncio.gather(*(pay(payment) for payment in payments for _ in range(2)))
@@ -248,7 +254,7 @@ async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path
             payment = a_payment(f"tok_{failure}")
             with pytest.raises(ProviderUnknown):
                 await impatient.authorise(payment)
-            assert isinstance(await impatient.find(payment.key), Succeeded)
+            assert isinstance(await impatient.find(Lookup(payment.key)), Succeeded)
         patient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
         held = asyncio.ensure_future(patient.authorise(a_payment("tok_timeout_after")))
 

@@ -10,8 +10,8 @@ import pytest
 
 import kvstore
 from services.orders.payments import reconciliation_rounds
-from services.orders.payments.provider import DeclineCode, Declined, Result, Succeeded
-from services.orders.payments.sandbox import SandboxProvider
+from services.orders.payments.adapters.sandbox import SandboxProvider
+from services.orders.payments.provider import DeclineCode, Declined, Lookup, Result, Succeeded
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
@@ -193,8 +193,8 @@ async def test_a_hold_that_is_gone_lets_the_customer_pay_again(paid: PaidShop, h
 class _SaysDeclined(SandboxProvider):
     """Some providers answer this for a charge whose hold has expired."""
 
-    async def find(self, key: str, *, traceparent: str | None = None) -> Result | None:
-        found = await super().find(key, traceparent=traceparent)
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        found = await super().find(lookup, traceparent=traceparent)
         if isinstance(found, Succeeded) and found.charge.is_voided:
             return Declined(DeclineCode.VOIDED, "expired", found.charge.id)
         return found

@@ -11,8 +11,8 @@ from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.orders.order.records import attention_key
+from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import Capture, Operation, ProviderRefused, request_key
-from services.orders.payments.sandbox import SandboxProvider
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs

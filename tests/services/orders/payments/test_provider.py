@@ -16,6 +16,7 @@ from aiohttp.test_utils import TestServer
 from multidict import CIMultiDict
 
 from services.orders.payments import sandbox as adapter
+from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import (
     AMOUNT_MAX,
     Books,
@@ -24,6 +25,7 @@ from services.orders.payments.provider import (
     DeclineCode,
     Declined,
     InvalidWebhook,
+    Lookup,
     Operation,
     Pending,
     Provider,
@@ -35,7 +37,6 @@ from services.orders.payments.provider import (
     Void,
     request_key,
 )
-from services.orders.payments.sandbox import SandboxProvider
 from services.shared.events.signatures import TOLERANCE_S, new_secret, sign
 from tests.cluster.harness import free_ports
 from tests.services.helpers.psp import Psp, a_payment, of
@@ -87,7 +88,7 @@ async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         provider: Provider = psp.provider
         payment = a_payment(amount=1000)
-        assert await provider.find(payment.key) is None
+        assert await provider.find(Lookup(payment.key)) is None
         authorised = await provider.authorise(payment)
         assert isinstance(authorised, Succeeded)
         charge = authorised.charge
@@ -100,9 +101,9 @@ async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
             refund = Refund(key=of(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR")
             refunded = await provider.refund(refund)
             assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 1000, after), f"re_{number:010d}")
-            assert await provider.find(refund.key) == refunded
+            assert await provider.find(Lookup(refund.key)) == refunded
         # A look-up returns the present state, even for the first request.
-        assert await provider.find(payment.key) == Succeeded(Charge(charge.id, "EUR", 1000, 1000, 600))
+        assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 1000, 600))
 
 
 async def test_a_void(tmp_path: Path) -> None:
@@ -112,15 +113,15 @@ async def test_a_void(tmp_path: Path) -> None:
         void = Void(key=of(payment, Operation.VOID), charge=charge.id)
         voided = Succeeded(msgspec.structs.replace(charge, is_voided=True))
         assert await psp.provider.void(void) == voided
-        assert await psp.provider.find(void.key) == voided
-        assert await psp.provider.find(payment.key) == voided
+        assert await psp.provider.find(Lookup(void.key)) == voided
+        assert await psp.provider.find(Lookup(payment.key)) == voided
         with pytest.raises(ProviderRefused) as caught:
             await psp.provider.capture(
                 Capture(key=of(payment, Operation.CAPTURE), charge=charge.id, amount=1, currency="EUR")
             )
         assert caught.value.code == "charge_state"
         assert not caught.value.is_retryable
-        assert await psp.provider.find(of(payment, Operation.CAPTURE)) is None
+        assert await psp.provider.find(Lookup(of(payment, Operation.CAPTURE))) is None
 
 
 @pytest.mark.parametrize(
@@ -139,7 +140,7 @@ async def test_declined_payments(tmp_path: Path, token: str, code: DeclineCode) 
         result = await psp.provider.authorise(payment)
         assert isinstance(result, Declined)
         assert result.code is code
-        assert await psp.provider.find(payment.key) == result
+        assert await psp.provider.find(Lookup(payment.key)) == result
 
 
 async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) -> None:
@@ -148,7 +149,7 @@ async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) 
         for payment in (good, bad):
             pending = await psp.provider.authorise(payment)
             assert isinstance(pending, Pending)
-            assert await psp.provider.find(payment.key) == pending
+            assert await psp.provider.find(Lookup(payment.key)) == pending
         refunds = []
         for token in ("tok_refund_pending", "tok_refund_fails"):
             payment = a_payment(token)
@@ -159,11 +160,11 @@ async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) 
             refund = await psp.provider.refund(Refund(key=refunds[-1], **money))
             assert refund == Pending(charge.id, f"re_{len(refunds):010d}")
         assert (await psp.ask("POST", "/control/settle"))[1] == {"settled": 4}
-        assert isinstance(await psp.provider.find(good.key), Succeeded)
-        declined = await psp.provider.find(bad.key)
+        assert isinstance(await psp.provider.find(Lookup(good.key)), Succeeded)
+        declined = await psp.provider.find(Lookup(bad.key))
         assert isinstance(declined, Declined)
-        assert isinstance(await psp.provider.find(refunds[0]), Succeeded)
-        failed = await psp.provider.find(refunds[1])
+        assert isinstance(await psp.provider.find(Lookup(refunds[0])), Succeeded)
+        failed = await psp.provider.find(Lookup(refunds[1]))
         assert isinstance(failed, Declined)
         assert failed.code is DeclineCode.REFUND_FAILED
         books = await psp.provider.charges()
@@ -178,11 +179,11 @@ async def test_a_payment_that_needs_the_customer(tmp_path: Path) -> None:
             assert isinstance(result, RequiresAction)
             async with psp.session.get(result.url) as page:
                 assert "Approve" in await page.text()
-            assert await psp.provider.find(payment.key) == result
+            assert await psp.provider.find(Lookup(payment.key)) == result
             for _ in range(2):  # people click twice
                 async with psp.session.post(result.url, data={"decision": decision}) as answer:
                     assert answer.status == 200
-            assert isinstance(await psp.provider.find(payment.key), kind)
+            assert isinstance(await psp.provider.find(Lookup(payment.key)), kind)
             url = result.url
         async with psp.session.post(url, data={"decision": "approve"}) as answer:
             assert "declined" in await answer.text()  # too late to decline
@@ -196,7 +197,7 @@ async def test_a_payment_is_voided_before_the_customer_decides(tmp_path: Path) -
         await psp.provider.void(Void(key=of(payment, Operation.VOID), charge=result.charge_id))
         async with psp.session.post(result.url, data={"decision": "approve"}) as answer:
             assert "voided" in await answer.text()
-        found = await psp.provider.find(payment.key)
+        found = await psp.provider.find(Lookup(payment.key))
         assert isinstance(found, Declined)
         assert found.code is DeclineCode.VOIDED
 
@@ -225,16 +226,16 @@ async def test_webhooks_of_the_provider_are_understood(tmp_path: Path) -> None:
         await psp.merchant.has(1)
         headers, body = psp.merchant.taken[0]
         signed_s = int(headers["webhook-timestamp"])
-        event = psp.provider.verify(headers, body, signed_s)
+        (event,) = (await psp.provider.verify(headers, body, signed_s)).events
         assert event is not None
         assert (event.kind, event.key, event.charge_id) == ("charge.authorised", payment.key, charge.id)
         with pytest.raises(InvalidWebhook, match="signature_expired"):
-            psp.provider.verify(headers, body, signed_s + TOLERANCE_S + 1)
+            await psp.provider.verify(headers, body, signed_s + TOLERANCE_S + 1)
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
-            psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_s)
+            await psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_s)
         other = SandboxProvider(psp.session, psp.url, "", [NEW])
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
-            other.verify(headers, body, signed_s)
+            await other.verify(headers, body, signed_s)
 
 
 def signed(body: bytes) -> CIMultiDict[str]:
@@ -246,10 +247,10 @@ async def test_signed_but_invalid_webhooks_are_refused() -> None:
         provider = SandboxProvider(session, "http://127.0.0.1", "", [NEW])
         for body in (b"", b"{", b"[]", b'{"id": 1}', b"\xff"):
             with pytest.raises(InvalidWebhook, match="body_invalid"):
-                provider.verify(signed(body), body, NOW_S)
+                await provider.verify(signed(body), body, NOW_S)
         # The provider's account may have other users with keys of their own.
         body = b'{"id":"evt_1","type":"charge.authorised","key":"subscription 5","charge":"ch_1","created_ms":1}'
-        assert provider.verify(signed(body), body, NOW_S) is None
+        assert not (await provider.verify(signed(body), body, NOW_S)).events
         for secrets in ([], [""], [NEW, ""]):
             with pytest.raises(ValueError):
                 SandboxProvider(session, "http://127.0.0.1", "", secrets)
@@ -266,9 +267,9 @@ async def test_a_wrong_api_key_refuses_requests_but_says_nothing_about_earlier_o
             await stranger.authorise(payment)
         assert refused.value.code == "unauthorised"
         with pytest.raises(ProviderUnknown) as unknown:
-            await stranger.find(payment.key)
+            await stranger.find(Lookup(payment.key))
         assert unknown.value.code == "lookup_failed"
-        assert await psp.provider.find(payment.key) is None
+        assert await psp.provider.find(Lookup(payment.key)) is None
 
 
 @asynccontextmanager
@@ -333,7 +334,7 @@ async def test_clear_refusals_of_the_provider(status: int, is_retryable: bool) -
         assert (caught.value.code, caught.value.is_retryable) == ("some_rule", is_retryable)
         assert len(asked) == 1
         with pytest.raises(ProviderUnknown):  # a refused look-up says nothing about the charge
-            await provider.find("1:1:authorise")
+            await provider.find(Lookup("1:1:authorise"))
 
 
 async def test_the_requests_of_the_adapter() -> None:
@@ -357,6 +358,6 @@ async def test_with_an_unreachable_provider_the_outcome_is_unknown() -> None:
         with pytest.raises(ProviderUnknown) as caught:
             await provider.authorise(a_payment())
         assert caught.value.code == "connection_lost"
-        for ask in (provider.find("1:1:authorise"), provider.charges(), provider.refunds()):
+        for ask in (provider.find(Lookup("1:1:authorise")), provider.charges(), provider.refunds()):
             with pytest.raises(ProviderUnknown):
                 await ask

@@ -21,6 +21,7 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
+from services.contracts.orders import PaymentFlow
 from services.orders.payments.provider import (
     LIST_MAX,
     Ability,
@@ -31,6 +32,8 @@ from services.orders.payments.provider import (
     DeclineCode,
     Declined,
     InvalidWebhook,
+    Lookup,
+    Method,
     News,
     Pending,
     ProviderRefused,
@@ -41,6 +44,7 @@ from services.orders.payments.provider import (
     Result,
     Succeeded,
     Void,
+    Webhook,
     WebhookEvent,
     is_request_key,
 )
@@ -59,6 +63,14 @@ _STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
 _STATUS_RETRYABLE: Final = (401, 403, 429)
 # The events with which a charge or a refund stops waiting.
 _RESULTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
+
+CARD: Final = Method(
+    name="sandbox",
+    title="Test card",
+    flow=PaymentFlow.TOKEN,
+    abilities=frozenset(Ability) - {Ability.VOID_UNSEEN},
+    keys_kept_ms=24 * 3_600_000,
+)
 
 
 class _Charge(Struct, frozen=True):
@@ -126,9 +138,6 @@ T = TypeVar("T")
 class SandboxProvider:
     """A `Provider` and its `Books`. The caller closes the session."""
 
-    name: Final = "sandbox"
-    abilities = frozenset({Ability.CAPTURE_AT_ONCE})
-
     def __init__(
         self,
         session: aiohttp.ClientSession,
@@ -137,11 +146,13 @@ class SandboxProvider:
         webhook_secrets: Renewed[Sequence[str]],
         *,
         timeout_s: float = TIMEOUT_S,
+        method: Method = CARD,
     ) -> None:
         """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or a
         malformed one."""
         if not [signatures.key_of(secret) for secret in newest(webhook_secrets)]:
             raise ValueError("give at least one webhook secret")
+        self.method = method
         self._session = session
         self._url = url.rstrip("/")
         self._api_key = api_key
@@ -172,8 +183,8 @@ class SandboxProvider:
         body = {"amount": request.amount, "currency": request.currency}
         return await self._operate(_path(request.charge, "refunds"), request.key, body, traceparent)
 
-    async def find(self, key: str, *, traceparent: str | None = None) -> Result | None:
-        status, raw = await self._send("GET", "/v1/operations", traceparent, parameters={"key": key})
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        status, raw = await self._send("GET", "/v1/operations", traceparent, parameters={"key": lookup.key})
         if status == 404 and _error(raw) is not None:
             return None
         if status != 200:
@@ -185,7 +196,7 @@ class SandboxProvider:
 
     # --- webhooks -----------------------------------------------------------------------------------------------------
 
-    def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> WebhookEvent | None:
+    async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
         try:
             signatures.verify(headers, newest(self._secrets), body, now_s)
             event = decode_strictly(_event_decoder, body)
@@ -197,11 +208,11 @@ class SandboxProvider:
         # that is not a key of the shop either, the charge belongs to another program with the same account.
         key = event.key if is_request_key(event.key) else event.charge_key
         if not is_request_key(key):
-            return None
+            return Webhook()
         news = News.CHANGE
         if key == event.key and (event.in_answer or event.type in _RESULTS):
             news = News.ANSWER if event.in_answer else News.RESULT
-        return WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news)
+        return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news),))
 
     # --- lists for the auditor ----------------------------------------------------------------------------------------
 
