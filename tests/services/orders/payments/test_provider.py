@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from multidict import CIMultiDict
 
-from services.orders.payments import sandbox as adapter
+from services.orders.payments.adapters import sandbox as adapter
 from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import (
     AMOUNT_MAX,
