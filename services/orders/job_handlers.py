@@ -353,7 +353,8 @@ class OrderJobs:
             if found is not None:
                 return found
         result = await self._ask(payment, send, request)
-        if isinstance(result, ProviderRefused):
+        # After a refused capture or void, the caller looks at the whole charge.
+        if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
             return await self._find(payment, lookup) or result
         return result
 

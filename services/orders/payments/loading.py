@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import aiohttp
 
-from services.orders.payments.adapters.sandbox import CARD, SandboxProvider
+from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE, SandboxProvider
 from services.orders.payments.provider import Method, Provider
 from services.shared.events.signatures import configured_secrets
 from services.shared.local_shop import SANDBOX_URL
@@ -26,8 +26,11 @@ OpenProvider = Callable[[aiohttp.ClientSession], Provider]
 
 # The providers that come with the shop, besides the sandbox. A module is imported only if the shop uses it.
 _ADAPTERS: Final = "services.orders.payments.adapters"
-BUILT_IN: Final[dict[str, str]] = {}
-SANDBOX_METHODS: Final = {method.name: method for method in (CARD,)}
+BUILT_IN: Final[dict[str, str]] = {
+    "bank_transfer": "by_hand:open_bank_transfer",
+    "cash_on_delivery": "by_hand:open_cash_on_delivery",
+}
+SANDBOX_METHODS: Final = {method.name: method for method in (CARD, PAGE, QR_CODE)}
 
 
 class SandboxSecrets(NamedTuple):

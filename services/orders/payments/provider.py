@@ -70,6 +70,7 @@ class Method(Struct, frozen=True, kw_only=True):
     - `least`, `most`: the smallest and the largest amount of a payment, by currency. "" stands for all others.
     - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
     - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
+    - `same_books`: the names of all providers that use the same account, if there are several. For the auditor.
     """
 
     name: str
@@ -81,6 +82,7 @@ class Method(Struct, frozen=True, kw_only=True):
     most: Mapping[str, int] = {}
     keys_kept_ms: int = 0
     pay_within_ms: int = 0
+    same_books: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         if not _NAME.match(self.name):
@@ -437,6 +439,9 @@ class RefundEntry(Struct, frozen=True):
 class Books(Protocol):
     """Everything on the provider's books, for the auditor. Lists come oldest first, in pages of at most `LIST_MAX`.
     `after` is the id of the last entry of the page before. An empty page is the end. Raises `ProviderUnknown`."""
+
+    @property
+    def method(self) -> Method: ...
 
     async def charges(self, after: str = "") -> list[ChargeEntry]: ...
 

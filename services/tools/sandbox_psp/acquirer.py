@@ -6,8 +6,8 @@ Why nobody is charged twice
 2. The operation, the charge and the event are one line in the journal. After a kill, either all of them are there or
    none.
 3. No answer is sent before this line is on the disk. A second copy of the request also waits for it.
-4. The operation keeps its answer for ever, also a refusal. So a late copy of a refused request gets the same refusal,
-   although the charge may allow it by then.
+4. The operation keeps its answer, also a refusal. So a late copy of a refused request gets the same refusal, although
+   the charge may allow it by then. Only a tester can make the sandbox forget its keys.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from services.tools.sandbox_psp.records import (
     Charge,
     ChargeStatus,
     Event,
+    Mode,
     Operation,
     OperationBody,
     OperationKind,
@@ -44,10 +45,12 @@ _NOT_FINAL = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)  # a webhook i
 
 
 class Outcome(Struct, frozen=True):
-    """The result of an operation: the changed charge, and the new refund if there is one."""
+    """The result of an operation: the changed charge, and the new refund if there is one. A void of a payment that has
+    not arrived has no charge, and `barred` is the key of that payment."""
 
-    charge: Charge
+    charge: Charge | None
     refund: Refund | None = None
+    barred: str = ""
 
 
 Decide = Callable[[], Outcome]
@@ -81,6 +84,10 @@ class Acquirer:
             self._books.commit(Change(operation=operation))
             return operation
         charge, refund = outcome.charge, outcome.refund
+        if charge is None:
+            operation = Operation(key, fingerprint, kind, 201, Raw(encode(OperationBody(key, kind, 201, None, None))))
+            self._books.commit(Change(operation=operation, barred=outcome.barred))
+            return operation
         answer = OperationBody(key, kind, 201, charge_body(charge, actions_url), refund)
         operation = Operation(key, fingerprint, kind, 201, Raw(encode(answer)), charge.id, refund.id if refund else "")
         event = self._event(_event_type(charge, refund), key, charge, refund, in_answer=True)
@@ -91,7 +98,10 @@ class Acquirer:
     # --- the four decisions -------------------------------------------------------------------------------------------
 
     def authorise(self, key: str, body: AuthoriseBody) -> Outcome:
-        plan = plan_of(body.token)
+        if key in self._books.barred:
+            raise Refusal(409, "voided", "This payment was voided before it arrived")
+        token = body.token or "tok_requires_action"  # the customer pays on the sandbox's page
+        plan = plan_of(token)
         first, code = plan.first, plan.decline
         if first is ChargeStatus.AUTHORISED and self._failures.declines(key):
             first, code = ChargeStatus.DECLINED, "declined"
@@ -101,12 +111,13 @@ class Acquirer:
             status=ChargeStatus.PENDING,
             amount=body.amount,
             currency=body.currency,
-            token=body.token,
+            token=token,
             reference=body.reference,
             created_ms=_now_ms(),
             # Anybody who knows this address can approve the payment. So it must be impossible to guess.
             action=secrets.token_urlsafe(24) if first is ChargeStatus.REQUIRES_ACTION else "",
-            return_url=body.return_url,
+            return_url="" if body.mode is Mode.QR else body.return_url,  # the code is scanned on another device
+            mode=body.mode,
             captures_at_once=body.capture,
         )
         return Outcome(rules.begin(charge, first, code))
@@ -116,6 +127,11 @@ class Acquirer:
 
     def void(self, charge_id: str) -> Outcome:
         return Outcome(rules.void(self._books.charge(charge_id)))
+
+    def void_by_key(self, payment_key: str) -> Outcome:
+        """Void the payment with this key, whether it has arrived or not."""
+        operation = self._books.find(payment_key)
+        return self.void(operation.charge) if operation and operation.charge else Outcome(None, barred=payment_key)
 
     def refund(self, key: str, charge_id: str, amount: int, currency: str) -> Outcome:
         charge = self._books.charge(charge_id)
@@ -137,6 +153,10 @@ class Acquirer:
     def lapse(self, charge_id: str) -> Charge:
         """Let the authorisation expire, because nobody captured it. Raises `Refusal`."""
         return self._tell("charge.expired", rules.lapse(self._books.charge(charge_id)))
+
+    def pay_late(self, charge_id: str) -> Charge:
+        """Let the customer's money arrive for a charge that was voided while it waited. Raises `Refusal`."""
+        return self._tell("charge.captured", rules.pay_late(self._books.charge(charge_id)))
 
     def charge_back(self, charge_id: str, amount: int | None) -> Charge:
         """Let the customer's bank take back `amount`. None means all that is left. Raises `Refusal`."""

@@ -2,9 +2,10 @@
 
 | request | effect |
 |---|---|
-| `POST /v1/charges` | authorise: `{amount, currency, token, reference, return_url}`. With `capture`, capture too |
+| `POST /v1/charges` | authorise: `{amount, currency, token, reference, return_url, mode}`. `capture` captures too |
 | `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture all or a part. Several are possible |
 | `POST /v1/charges/{id}/void` | `{}`: give up the authorisation, if nothing is captured |
+| `POST /v1/voids` | `{payment}`: void the payment with this key. If it arrives later, it is refused |
 | `POST /v1/charges/{id}/refunds` | `{amount, currency}`: refund all or a part. Several are possible |
 | `GET /v1/charges/{id}`, `GET /v1/refunds/{id}` | read one charge or refund |
 | `GET /v1/operations?key=` | find the result of the request with this Idempotency-Key |
@@ -14,11 +15,15 @@
 | `GET`, `PUT /control/failures` | read or change the `Settings` for failures |
 | `GET /control/counts`, `GET /control/tokens` | count the failures so far; list the test tokens |
 | `POST /control/settle` | decide all pending charges and refunds now |
+| `POST /control/forget-keys` | forget all idempotency keys, as after a day. Look-ups still find the requests |
+| `POST /control/charges/{id}/pay-late` | let the money of a voided payment page or QR code arrive |
 | `POST /control/charges/{id}/lapse` | let the authorisation expire, as after a week without a capture |
 | `POST /control/charges/{id}/chargeback` | let the customer's bank take money back: `{amount}`, or `{}` for the rest |
 | `POST /control/charges/{id}/chargeback/end` | end the chargebacks: `{won}`. If true, the bank returns the money |
 
-The first four requests need an `Idempotency-Key`. If such a request comes again, it gets the same answer, with
+With the `mode` `page` or `qr`, the token is empty, and the customer pays at the charge's `action_url`.
+
+The first five requests need an `Idempotency-Key`. If such a request comes again, it gets the same answer, with
 `Idempotent-Replayed: true`. All requests need the API key as `Authorization: Bearer`, apart from those of the
 customer's browser. Errors are `{"error": {"code", "message"}}`.
 
@@ -78,6 +83,7 @@ def create_app(
             web.post("/v1/charges/{charge}/captures", operations.capture),
             web.post("/v1/charges/{charge}/void", operations.void),
             web.post("/v1/charges/{charge}/refunds", operations.refund),
+            web.post("/v1/voids", operations.void_by_key),
             web.get("/v1/operations", operations.find),
             web.get("/v1/charges", lists.list_charges),
             web.get("/v1/charges/{charge}", lists.read_charge),
@@ -91,6 +97,8 @@ def create_app(
             web.get("/control/counts", control.counts),
             web.get("/control/tokens", control.tokens),
             web.post("/control/settle", control.settle),
+            web.post("/control/forget-keys", control.forget_keys),
+            web.post("/control/charges/{charge}/pay-late", control.pay_late),
             web.post("/control/charges/{charge}/lapse", control.lapse),
             web.post("/control/charges/{charge}/chargeback", control.charge_back),
             web.post("/control/charges/{charge}/chargeback/end", control.end_chargebacks),

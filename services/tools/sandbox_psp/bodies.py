@@ -11,6 +11,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from services.shared.strict_json import decode_strictly
+from services.tools.sandbox_psp.records import Mode
 from services.tools.sandbox_psp.rules import Refusal
 
 _MESSAGE_CHARS_MAX: Final = 300  # a message may quote a field name from the body, and that may be very long
@@ -27,10 +28,15 @@ class _Body(Struct, frozen=True, forbid_unknown_fields=True):
 class AuthoriseBody(_Body, frozen=True):
     amount: _Amount
     currency: _Currency
-    token: Annotated[str, Meta(min_length=1, max_length=200)]
+    token: Annotated[str, Meta(max_length=200)]
     reference: Annotated[str, Meta(min_length=1, max_length=200)]
     return_url: Annotated[str, Meta(max_length=2000, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
     capture: bool = False
+    mode: Mode = Mode.TOKEN
+
+    def __post_init__(self) -> None:
+        if bool(self.token) is not (self.mode is Mode.TOKEN):
+            raise ValueError("a payment has a token if its mode is token, and otherwise an empty one")
 
 
 class AmountBody(_Body, frozen=True):
@@ -40,6 +46,10 @@ class AmountBody(_Body, frozen=True):
 
 class VoidBody(_Body, frozen=True):
     pass
+
+
+class VoidByKeyBody(_Body, frozen=True):
+    payment: Annotated[str, Meta(min_length=1, max_length=255)]
 
 
 class ChargebackBody(_Body, frozen=True):

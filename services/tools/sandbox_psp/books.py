@@ -40,6 +40,9 @@ class Books:
         self.refunds: dict[str, Refund] = {}
         self.operations: dict[str, Operation] = {}
         self.events: dict[str, Event] = {}  # not delivered yet
+        self.barred: set[str] = set()  # the keys of payments that were voided before they arrived
+        self._forgotten: set[str] = set()
+        self._earlier: dict[str, Operation] = {}  # the first success of each key that was forgotten and used again
         self._by_action: dict[str, str] = {}
         self._events_made = 0
         self._journal = Journal(
@@ -67,10 +70,23 @@ class Books:
 
     def answered(self, key: str, fingerprint: str) -> Operation | None:
         """Return the operation with this key, or None. Raises `Refusal` if the key was used for another request."""
-        operation = self.operations.get(key)
+        operation = self.operations.get(key) if self.remembers(key) else None
         if operation is not None and operation.fingerprint != fingerprint:
             raise Refusal(409, "idempotency_key_reused", "This Idempotency-Key was used for another request")
         return operation
+
+    def remembers(self, key: str) -> bool:
+        """Return whether a request with this key would get the answer of an earlier one."""
+        return key in self.operations and key not in self._forgotten
+
+    def forget_keys(self) -> int:
+        """Forget all idempotency keys, until the next start. Return how many there are."""
+        self._forgotten = set(self.operations)
+        return len(self._forgotten)
+
+    def find(self, key: str) -> Operation | None:
+        """Return the operation with this key, also if the key is forgotten."""
+        return self._earlier.get(key) or self.operations.get(key)
 
     def charge(self, charge_id: str) -> Charge:
         """Return a charge. Raises `Refusal` 404."""
@@ -99,7 +115,7 @@ class Books:
             before = self.charges.get(charge.id)
             assert (before.version if before else 0) + 1 == charge.version or charge is before, charge
         if operation is not None:
-            assert operation.key not in self.operations, f"{operation.key} would be carried out twice"
+            assert not self.remembers(operation.key), f"{operation.key} would be carried out twice"
 
     def _apply(self, change: Change) -> None:
         if change.charge is not None:
@@ -109,11 +125,16 @@ class Books:
         if change.refund is not None:
             self.refunds[change.refund.id] = change.refund
         if change.operation is not None:
+            self._forgotten.discard(change.operation.key)
+            if (earlier := self.operations.get(change.operation.key)) is not None and earlier.charge:
+                self._earlier.setdefault(earlier.key, earlier)
             # A body that was read from the journal would keep its whole line in memory.
             self.operations[change.operation.key] = replace(change.operation, body=change.operation.body.copy())
         if change.event is not None:
             self._events_made += 1
             self.events[change.event.id] = change.event
+        if change.barred:
+            self.barred.add(change.barred)
         if change.event_done:
             self.events.pop(change.event_done, None)
 

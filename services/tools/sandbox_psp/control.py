@@ -101,10 +101,16 @@ class Control:
     async def settle(self, request: web.Request) -> web.Response:
         return json_answer(encode({"settled": self._acquirer.settle_all()}))
 
+    async def forget_keys(self, request: web.Request) -> web.Response:
+        return json_answer(encode({"forgotten": self._books.forget_keys()}))
+
     # --- money that moves without the merchant ------------------------------------------------------------------------
 
     async def lapse(self, request: web.Request) -> web.Response:
         return self._charge(request, self._acquirer.lapse(request.match_info["charge"]))
+
+    async def pay_late(self, request: web.Request) -> web.Response:
+        return self._charge(request, self._acquirer.pay_late(request.match_info["charge"]))
 
     async def charge_back(self, request: web.Request) -> web.Response:
         body = await read_body(request, ChargebackBody)

@@ -11,7 +11,15 @@ from msgspec import Struct
 from yarl import URL
 
 from services.tools.sandbox_psp.acquirer import Acquirer, Outcome
-from services.tools.sandbox_psp.bodies import AmountBody, AuthoriseBody, VoidBody, json_answer, read_body, read_key
+from services.tools.sandbox_psp.bodies import (
+    AmountBody,
+    AuthoriseBody,
+    VoidBody,
+    VoidByKeyBody,
+    json_answer,
+    read_body,
+    read_key,
+)
 from services.tools.sandbox_psp.books import Books
 from services.tools.sandbox_psp.connection_faults import ConnectionFaults
 from services.tools.sandbox_psp.failures import NO_TOKEN, Failure, Failures, Plan, plan_of
@@ -67,6 +75,15 @@ class Operations:
 
         return await self._act(request, key, OperationKind.VOID, body, self._plan(charge), decide)
 
+    async def void_by_key(self, request: web.Request) -> web.Response:
+        key = read_key(request.headers.get("Idempotency-Key"))
+        body = await read_body(request, VoidByKeyBody)
+
+        def decide() -> Outcome:
+            return self._acquirer.void_by_key(body.payment)
+
+        return await self._act(request, key, OperationKind.VOID, body, NO_TOKEN, decide)
+
     async def refund(self, request: web.Request) -> web.Response:
         key = read_key(request.headers.get("Idempotency-Key"))
         body = await read_body(request, AmountBody)
@@ -87,7 +104,7 @@ class Operations:
             await self._faults.pause(settings.slow_ms)
         elif failure is not None:
             return await self._faults.fail(request, failure, settings.hold_ms)
-        operation = self._books.operations.get(key)
+        operation = self._books.find(key)
         if operation is None:
             raise Refusal(404, "not_found", "Nothing was done with this key")
         charge, refund = self._books.charges.get(operation.charge), self._books.refunds.get(operation.refund)
@@ -118,7 +135,7 @@ class Operations:
         charge_id, actions_url = request.match_info.get("charge", ""), self.actions_url(request)
 
         def act() -> web.Response:
-            is_replay = key in self._books.operations
+            is_replay = self._books.remembers(key)
             operation = self._acquirer.act(key, kind, charge_id, body, actions_url, decide)
             headers = {"Idempotent-Replayed": "true"} if is_replay else None
             return json_answer(bytes(operation.body), operation.http_status, headers)

@@ -8,7 +8,8 @@ The status of a charge:
 | pending | authorised or declined, after a short time; voided |
 | authorised | partially_captured, captured; voided; expired, if nobody captures it |
 | partially_captured | captured |
-| captured, declined, voided, expired | none |
+| voided | captured, if a tester lets the customer pay late |
+| captured, declined, expired | none |
 
 A charge that captures at once is never `authorised`: it is `captured` instead.
 
@@ -36,6 +37,14 @@ class ChargeStatus(StrEnum):
     DECLINED = "declined"
     VOIDED = "voided"
     EXPIRED = "expired"
+
+
+class Mode(StrEnum):
+    """Where the customer pays: with a token from the shop's page, on the sandbox's page, or by a QR code of it."""
+
+    TOKEN = "token"  # noqa: S105  # a name, not a secret
+    PAGE = "page"
+    QR = "qr"
 
 
 class RefundStatus(StrEnum):
@@ -76,6 +85,7 @@ class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     return_url: str = ""
     charged_back: int = 0
     captures_at_once: bool = False
+    mode: Mode = Mode.TOKEN
 
     def check(self) -> None:
         """Check the invariants, which hold for every charge at any time."""
@@ -125,13 +135,14 @@ class Event(Struct, frozen=True, omit_defaults=True):
 
 class Change(Struct, frozen=True, omit_defaults=True):
     """One line of the journal: records that are stored together or not at all. `event_done` is the id of an event that
-    was delivered or given up."""
+    was delivered or given up. `barred` is the key of a payment that was voided before it arrived."""
 
     charge: Charge | None = None
     refund: Refund | None = None
     operation: Operation | None = None
     event: Event | None = None
     event_done: str = ""
+    barred: str = ""
 
 
 # --- bodies of answers ------------------------------------------------------------------------------------------------
@@ -152,6 +163,7 @@ class ChargeBody(Struct, frozen=True):
     decline_code: str
     action_url: str
     charged_back: int
+    mode: Mode
 
 
 class ErrorDetail(Struct, frozen=True):

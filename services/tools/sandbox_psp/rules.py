@@ -11,6 +11,7 @@ from services.tools.sandbox_psp.records import (
     ChargeStatus,
     ErrorBody,
     ErrorDetail,
+    Mode,
     Refund,
     RefundStatus,
     encode,
@@ -97,6 +98,13 @@ def lapse(charge: Charge) -> Charge:
     if charge.status is not ChargeStatus.AUTHORISED:
         raise _wrong_state(charge, "expired")
     return _next(charge, status=ChargeStatus.EXPIRED)
+
+
+def pay_late(charge: Charge) -> Charge:
+    """Take the money of a customer who was already paying when the charge was voided."""
+    if charge.status is not ChargeStatus.VOIDED or charge.authorised or charge.mode is Mode.TOKEN:
+        raise _wrong_state(charge, "paid late")
+    return _next(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
 
 
 def charge_back(charge: Charge, amount: int | None) -> Charge:

@@ -208,7 +208,7 @@ async def test_refunds(story: OrderStory) -> None:
     await story.begin("Refunds that fail", "captured")
     await do(refund, TOTAL + 1, "sorry")
     await do(refund, TOTAL - 1, "late", is_goodwill=True)
-    await work(PENDING, None, job="refund 7-1")
+    await work(PENDING, job="refund 7-1")
     await work(PENDING, SILENCE, job="refund 7-1")
     await work(SILENCE, job="refund 7-1")
     await work(PENDING, DECLINED, job="refund 7-1")

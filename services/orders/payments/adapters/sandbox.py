@@ -20,6 +20,7 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from services.contracts.orders import PaymentFlow
 from services.orders.payments.provider import (
@@ -47,6 +48,7 @@ from services.orders.payments.provider import (
     Webhook,
     WebhookEvent,
     is_request_key,
+    payment_key,
 )
 from services.shared.events import signatures
 from services.shared.private_files import Renewed, newest
@@ -68,9 +70,27 @@ CARD: Final = Method(
     name="sandbox",
     title="Test card",
     flow=PaymentFlow.TOKEN,
-    abilities=frozenset(Ability) - {Ability.VOID_UNSEEN},
+    abilities=frozenset(Ability),
     keys_kept_ms=24 * 3_600_000,
+    same_books=frozenset({"sandbox", "sandbox_page", "sandbox_qr"}),
 )
+# These two behave as most real providers do: they have a least amount, and fewer abilities.
+PAGE: Final = replace(
+    CARD,
+    name="sandbox_page",
+    title="Test payment page",
+    flow=PaymentFlow.REDIRECT,
+    abilities=CARD.abilities - {Ability.SEVERAL_CAPTURES},
+    least={"": 50},
+)
+QR_CODE: Final = replace(
+    PAGE,
+    name="sandbox_qr",
+    title="Test QR code",
+    flow=PaymentFlow.QR,
+    abilities=PAGE.abilities - {Ability.CAPTURE_LATER},
+)
+_MODES: Final = {PaymentFlow.REDIRECT: "page", PaymentFlow.QR: "qr"}
 
 
 class _Charge(Struct, frozen=True):
@@ -86,6 +106,7 @@ class _Charge(Struct, frozen=True):
     decline_code: str
     action_url: str
     charged_back: int = 0
+    mode: str = "token"
 
 
 class _Refund(Struct, frozen=True):
@@ -170,6 +191,8 @@ class SandboxProvider:
             "return_url": request.return_url,
             "capture": request.capture,
         }
+        if self.method.flow in _MODES:
+            body["mode"] = _MODES[self.method.flow]
         return await self._operate("/v1/charges", request.key, body, traceparent)
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
@@ -177,6 +200,8 @@ class SandboxProvider:
         return await self._operate(_path(request.charge, "captures"), request.key, body, traceparent)
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
+        if not request.charge:
+            return await self._operate("/v1/voids", request.key, {"payment": payment_key(request.key)}, traceparent)
         return await self._operate(_path(request.charge, "void"), request.key, {}, traceparent)
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
@@ -324,6 +349,8 @@ def _charge(charge: _Charge) -> Charge:
 
 def _result(operation: _Operation) -> Result:
     charge, refund = operation.charge, operation.refund
+    if charge is None and operation.kind == "void":  # the payment has not arrived
+        return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
     if charge is None or (operation.kind == "refund") != (refund is not None):
         raise ProviderUnknown("answer_invalid", f"the answer to {operation.kind} has no charge, or no refund")
     if refund is not None:
@@ -341,6 +368,8 @@ def _authorised(charge: _Charge) -> Result:
     if charge.status == "voided":
         return Declined(DeclineCode.VOIDED, charge.status, charge.id)
     if charge.status == "requires_action" and charge.action_url:
+        if charge.mode == "qr":
+            return RequiresAction(charge.id, qr=charge.action_url)
         return RequiresAction(charge.id, charge.action_url)
     if charge.status == "pending":
         return Pending(charge.id)

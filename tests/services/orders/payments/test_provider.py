@@ -64,7 +64,7 @@ def test_keys_of_requests() -> None:
         {"currency": "EURO"},
         {"key": "12:authorise"},
         {"key": "12:1:authorise\n"},
-        {"token": ""},
+        {"key": "12:1:steal"},
         {"token": "x" * 201},
     ],
 )
