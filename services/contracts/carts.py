@@ -6,6 +6,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from services.contracts.prices import Quote
 from services.shared.store.ids import Timestamp
 
 
@@ -25,10 +26,25 @@ class LineProblem(StrEnum):
     INSUFFICIENT_STOCK = "insufficient_stock"
 
 
+class QuoteProblem(StrEnum):
+    """Why the goods cannot be ordered to this country, or with this coupon. An order would be refused with the same
+    code. With the first three there is no total. With the others, the figures are those without the coupon."""
+
+    COUNTRY_NOT_SERVED = "country_not_served"
+    NO_TAX_RATE = "no_tax_rate"
+    NO_SHIPPING_RATE = "no_shipping_rate"
+    COUPON_UNKNOWN = "coupon_unknown"
+    COUPON_EXPIRED = "coupon_expired"
+    COUPON_USED_UP = "coupon_used_up"
+    COUPON_NOT_APPLICABLE = "coupon_not_applicable"
+    COUPON_NEEDS_ACCOUNT = "coupon_needs_account"
+    COUPON_THROTTLED = "coupon_throttled"
+
+
 class CartLineBody(Struct, frozen=True, omit_defaults=True):
-    """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is null if the
-    product has no price in the cart's currency. `available` is the number of pieces that can be ordered now. If
-    the product has a picture, `picture` is its hash.
+    """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is unit price ×
+    quantity, or null if the product has no price in the cart's currency. `available` is the number of pieces that can
+    be ordered now. If the product has a picture, `picture` is its hash.
 
     The problems `product_changed` and `mixed_currencies` mean that the shop has changed the product since it was put
     into the cart. To order the changed product, put it into the cart again. If the cart has other products in the old
@@ -53,11 +69,14 @@ class QuoteBody(Struct, frozen=True):
     lines: tuple[CartLineBody, ...]
     total: int | None
     can_be_ordered: bool
+    quote: Quote | None
+    problem: QuoteProblem | None
 
 
 class CartBody(Struct, frozen=True):
-    """A cart. `total` is the sum of the lines' totals, or null if it is too large for an order. `can_be_ordered` is
-    true if the cart is active and has lines, and no line has a problem. `currency` is null while there are no lines."""
+    """A cart. `total` is what an order of it would cost, with tax, shipping and the coupon. `quote` says how that comes
+    about. Both are null if there is no such price. `can_be_ordered` is true if the cart is active and has lines, and
+    there is no problem. `currency` and `quote` are null while there are no lines."""
 
     id: int
     user_id: int
@@ -67,6 +86,8 @@ class CartBody(Struct, frozen=True):
     lines: tuple[CartLineBody, ...]
     total: int | None
     can_be_ordered: bool
+    quote: Quote | None
+    problem: QuoteProblem | None
     order_id: int | None
     created_at: Timestamp
     updated_at: Timestamp

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
+from services.contracts.carts import QuoteProblem
 from services.contracts.orders import (
     LINES_MAX,
     EventBody,
@@ -45,9 +46,10 @@ from services.orders.order.records import (
 )
 from services.orders.payments.api import WaitQuery
 from services.orders.payments.results import PaymentResults
+from services.orders.prices.pricing import Asker
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
 from services.orders.staff.statistics import StatisticsQuery, read_statistics
-from services.shared.problems import Problem
+from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
@@ -56,6 +58,7 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, read_keys, revision_of
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
+from services.shared.web.client_addresses import client_address
 from services.shared.web.endpoints import Access, Call, EventStream, get, post
 from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page, PageQuery, page_of
@@ -110,7 +113,7 @@ class OrderEndpoints:
         problems=(
             "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
             "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "not_found", "cart_ordered",
-            "cart_changed", "cart_empty", "forbidden", "payment_method_unavailable", "amount_too_small",
+            "cart_changed", "cart_empty", "forbidden", "payment_method_unavailable", "amount_too_small", *QuoteProblem,
         ),
     )  # fmt: skip
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Answer:
@@ -130,12 +133,12 @@ class OrderEndpoints:
             body.payment.check_allowed(call.caller)
             if query.wait:
                 return await self._place_and_wait(call, body, query.wait)
-        return await self._placement.place(call.command, call.caller.user_id, body)
+        return await self._placement.place(call.command, _buyer(call, body), body)
 
     async def _place_and_wait(self, call: Call, body: OrderInput, wait_s: int) -> Answer:
         user_id = call.caller.user_id
         await self._results.begin()
-        answer = await self._placement.place(call.command, user_id, body)
+        answer = await self._placement.place(call.command, _buyer(call, body), body)
         if answer.status != 201:
             return answer
         placed = _decode_body(answer.body)
@@ -259,18 +262,22 @@ class OrderEndpoints:
         {200: PostalAddress},
         access=Access.SIGNED_IN,
         idempotent=True,
-        problems=("order_state",),
+        problems=("order_state", "country_fixed"),
     )
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Answer:
         """Set the delivery address of an order
 
-        This is possible until something is shipped, and again if a parcel was lost or came back.
+        This is possible until something is shipped, and again if a parcel was lost or came back. If the order's quote
+        has a country, the address must be in it: tax and shipping were calculated for it.
         """
         ship_to = body_of(ShipTo, checked_address(body))
         stored = await self._personal.encode(ship_to, SHOP)
 
         def change(draft: Draft) -> Answer:
             fulfilment_rules.change_address(draft, stored)
+            if (country := draft.order.quote.country) not in ("", ship_to.country):
+                detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
+                raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
             return Answer(200, encode(_shown(ship_to)), is_personal=True)
 
         return await self._orders.change(call.command, call.caller, id, change)
@@ -339,3 +346,8 @@ def _has_result(payment: Payment, _: int) -> bool:
 
 def _shown(ship_to: ShipTo | None) -> PostalAddress | None:
     return body_of(PostalAddress, ship_to) if ship_to is not None else None
+
+
+def _buyer(call: Call, body: OrderInput) -> Asker:
+    """Return who places the order. The network address costs time, and only a coupon needs it."""
+    return Asker(call.caller.user_id, "" if body.coupon is UNSET else client_address(call.request))

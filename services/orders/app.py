@@ -24,6 +24,7 @@ from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.pictures import Pictures
 from services.orders.catalogue.search import ProductSearch
 from services.orders.checkout.api import CartApi
+from services.orders.checkout.bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
@@ -34,6 +35,8 @@ from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.results import PaymentResults
+from services.orders.prices.api import PriceApi
+from services.orders.prices.pricing import Pricing
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
 from services.orders.user_events import UserEventEndpoints
@@ -80,8 +83,9 @@ def create_app(
 ) -> web.Application:
     settings = settings or Settings()
     catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
-    methods = PaymentMethods(settings.providers)
-    placement = OrderPlacement(store, catalogue, carts, int(settings.pay_within_s * 1000), settings.limits, methods)
+    methods, pricing = PaymentMethods(settings.providers), Pricing(store)
+    pay_within_ms = int(settings.pay_within_s * 1000)
+    placement = OrderPlacement(store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods)
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api = Api(
@@ -98,7 +102,8 @@ def create_app(
     api.add(PictureApi(pictures), tag="Products")
     api.add(CategoryApi(Categories(store, catalogue)), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
-    api.add(CartApi(store, carts, catalogue, settings.limits), tag="Carts")
+    api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
+    api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results), tag="Orders")
     api.add(PaymentEndpoints(orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")

@@ -19,10 +19,11 @@ from services.contracts.catalogue import (
     ProductBody,
 )
 from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, StoredProduct, no_product
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.records import Product, Sku
+from services.orders.catalogue.records import Product, Sku, TaxClass
 from services.orders.catalogue.resizing import Size
 from services.orders.catalogue.search import Currency, Price, ProductSearch, ProductsQuery
 from services.shared.problems import Problem, field_problem
@@ -74,6 +75,8 @@ class ProductInput(RequestBody, frozen=True):
     category: CategoryOrNone = ""
     is_active: bool = True
     customer_limit: Annotated[int, Meta(ge=0, le=QUANTITY_MAX, description=_CUSTOMER_LIMIT)] = 0
+    tax_class: TaxClass = STANDARD_CLASS
+    weight_g: Annotated[int, Meta(ge=0, le=10**9, description="The weight of one piece, in grams.")] = 0
 
 
 class AdjustmentInput(RequestBody, frozen=True):

@@ -53,7 +53,10 @@ _CACHED_MAX: Final = 10_000  # about 10 MB; fewer products than that are bought 
 # An attempt fails only if somebody else changed the same product. If 16 fail in a row, something writes it in a loop.
 PUT_ATTEMPTS: Final = 16
 # The fields whose changes are in the audit log.
-_RECORDED: Final = ("name", "price", "currency", "description", "category", "is_active", "customer_limit", "changed_by")
+_RECORDED: Final = (
+    "name", "price", "currency", "description", "category", "is_active", "customer_limit", "changed_by", "tax_class",
+    "weight_g",
+)  # fmt: skip
 
 
 class StoredProduct(Struct, frozen=True):

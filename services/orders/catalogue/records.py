@@ -35,6 +35,15 @@ Sku = Annotated[
         examples=["mug-blue"],
     ),
 ]
+TaxClass = Annotated[
+    str,
+    Meta(
+        max_length=32,
+        pattern=r"\A[a-z0-9]+(-[a-z0-9]+)*\Z",
+        description="A name that the shop chooses. Its table has a tax rate for each country and class.",
+        examples=["standard", "reduced"],
+    ),
+]
 AMOUNT_MAX: Final = 10**12  # minor units: ten billion euros
 STOCK_MAX: Final = 2**53 - 1
 

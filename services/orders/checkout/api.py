@@ -13,25 +13,35 @@ from services.contracts.carts import CartBody, CartItemBody, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem, added
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.records import Sku
-from services.orders.checkout.bodies import cart_body, cart_item, priced, quote
+from services.orders.checkout.bodies import Quotes, cart_body, cart_item
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
 from services.orders.checkout.placement import LineItemInput
+from services.orders.prices.api import Country
+from services.orders.prices.pricing import NOBODY, Asker, Code
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody
-from services.shared.web.endpoints import Access, Call, Condition, delete, get, patch, post, put
+from services.shared.web.client_addresses import client_address
+from services.shared.web.endpoints import Access, Call, Condition, Query, delete, get, patch, post, put
 from services.shared.web.etags import check_match, etag
 from services.shared.web.paging import Page, PageQuery
 
 
 class QuoteInput(RequestBody, frozen=True):
-    """The goods to price. A SKU has the capitals of the list of products. The quantities of the same SKU are added."""
+    """The goods to price. A SKU has the capitals of the list of products. The quantities of the same SKU are added.
+    Without a `country`, the goods go to the shop's own."""
 
     lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
+    country: Country | None = None
+    coupon: Code | None = None
+
+
+class CartQuery(Query, frozen=True):
+    country: Country | None = None
+    coupon: Code | None = None
 
 
 class CartLineInput(RequestBody, frozen=True):
@@ -54,11 +64,11 @@ class QuantityInput(RequestBody, frozen=True):
 
 
 class CartApi:
-    def __init__(self, store: kvstore.Client, carts: Carts, catalogue: Catalogue, limits: Limits) -> None:
+    def __init__(self, store: kvstore.Client, carts: Carts, catalogue: Catalogue, quotes: Quotes) -> None:
         self._store = store
         self._catalogue = catalogue
         self._carts = carts
-        self._limits = limits
+        self._quotes = quotes
 
     @post("/v1/quote", {200: QuoteBody}, reads_token=False)
     async def read_quote(self, call: Call, body: QuoteInput) -> web.Response:
@@ -69,7 +79,8 @@ class CartApi:
         """
         wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
         lines = [CartLine(one.sku, one.quantity) for one in wanted]
-        return json_response(encode(await quote(self._store, lines, self._limits)))
+        guest = Asker(0, client_address(call.request))
+        return json_response(encode(await self._quotes.of_goods(lines, body.country or "", body.coupon or "", guest)))
 
     @post(
         "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
@@ -92,15 +103,20 @@ class CartApi:
         return json_response(encode(page.showing(map(cart_item, page.data))))
 
     @get("/v1/carts/{id}", {200: CartBody}, access=Access.SIGNED_IN)
-    async def read_cart(self, call: Call, id: Id) -> web.Response:
+    async def read_cart(self, call: Call, id: Id, query: CartQuery) -> web.Response:
         """Read a cart
 
         Prices and stock are those of this moment. If a line cannot be ordered, its `problem` says why. Use the ETag
         with `If-Match` when you change the cart. The ETag does not change with prices and stock, so `If-None-Match` has
         no effect here.
+
+        The total is that for `country`, or for the shop's own, and with `coupon`. The cart stores neither of them.
         """
         owner = None if call.caller.is_staff else call.caller.user_id
-        return await self._response(await read_cart(self._store, owner, id))
+        asker = Asker(call.caller.user_id, client_address(call.request))
+        return await self._response(
+            await read_cart(self._store, owner, id), query.country or "", query.coupon or "", asker
+        )
 
     @patch(
         "/v1/carts/{id}",
@@ -165,6 +181,8 @@ class CartApi:
         await self._carts.delete(call.caller.user_id, id, partial(check_match, call.request))
         return web.Response(status=204)
 
-    async def _response(self, stored: StoredCart) -> web.Response:
-        body = encode(await priced(self._store, stored.cart, self._limits))
+    async def _response(
+        self, stored: StoredCart, country: str = "", code: str = "", asker: Asker = NOBODY
+    ) -> web.Response:
+        body = encode(await self._quotes.of_cart(stored.cart, country, code, asker))
         return json_response(body, headers={"ETag": etag(stored.revision)})

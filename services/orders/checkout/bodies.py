@@ -6,10 +6,20 @@ They promise nothing: the transaction that places the order checks prices and st
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.carts import CartBody, CartItemBody, CartLineBody, CartState, LineProblem, QuoteBody
+from services.contracts.carts import (
+    CartBody,
+    CartItemBody,
+    CartLineBody,
+    CartState,
+    LineProblem,
+    QuoteBody,
+    QuoteProblem,
+)
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.records import (
     Product,
@@ -21,7 +31,13 @@ from services.orders.catalogue.records import (
 )
 from services.orders.checkout.carts import Cart, CartLine
 from services.orders.order.records import TOTAL_MAX
+from services.orders.prices.calculation import Priced
+from services.orders.prices.pricing import Asker, Pricing
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of, read_keys
+
+_EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
 
 
 class _Offer(NamedTuple):
@@ -37,24 +53,70 @@ def cart_item(cart: Cart) -> CartItemBody:
     return body_of(CartItemBody, cart, line_count=len(cart.lines))
 
 
-async def priced(store: kvstore.Client, cart: Cart, limits: Limits) -> CartBody:
-    """Return the cart with the prices and the stock of this moment."""
-    return cart_body(cart, _priced_lines(cart.lines, await _offers(store, cart.lines), cart.currency, limits))
+class Quotes:
+    """Prices carts, and goods that are in no cart. In all methods, an empty `country` is the shop's own, and `code` is
+    that of a coupon or empty."""
+
+    def __init__(self, store: kvstore.Client, pricing: Pricing, limits: Limits) -> None:
+        self._store = store
+        self._pricing = pricing
+        self._limits = limits
+
+    async def of_cart(self, cart: Cart, country: str, code: str, asker: Asker) -> CartBody:
+        """Return the cart with the prices and the stock of this moment."""
+        offers = await _offers(self._store, cart.lines)
+        return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, country, code, asker))
+
+    async def of_goods(self, wanted: Sequence[CartLine], country: str, code: str, asker: Asker) -> QuoteBody:
+        """Return the prices and the stock of goods that are in no cart. Anybody may ask, so an archived product looks
+        like an unknown one."""
+        offers = {sku: offer for sku, offer in (await _offers(self._store, wanted)).items() if offer.product.is_active}
+        currency = next((offer.product.currency for offer in offers.values()), "")
+        return await self._quote(wanted, offers, currency, country, code, asker)
+
+    async def _quote(
+        self,
+        wanted: Sequence[CartLine],
+        offers: Mapping[str, _Offer],
+        currency: str,
+        country: str,
+        code: str,
+        asker: Asker,
+    ) -> QuoteBody:
+        lines = {line.sku: _line(line, offers.get(line.sku), currency, self._limits) for line in wanted}
+        # An order has its lines in the order of their SKUs, and that decides ties of rounding.
+        goods = [(offers[sku].product, line.quantity) for sku, line in sorted(lines.items()) if line.total is not None]
+        is_too_large = any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines.values())
+        if is_too_large or not goods:
+            return QuoteBody(currency or None, tuple(lines.values()), None if is_too_large else 0, False, None, None)
+        priced, problem = await self._price(goods, country, code, asker)
+        if priced is None or max(priced.total, priced.quote.subtotal) > TOTAL_MAX:
+            return QuoteBody(currency, tuple(lines.values()), None, False, None, problem)
+        for (product, quantity), figures in zip(goods, priced.lines, strict=True):  # an export has other unit prices
+            price = figures.unit_price
+            lines[product.sku] = replace(lines[product.sku], unit_price=price, total=price * quantity)
+        can_be_ordered = problem is None and all(line.problem is None for line in lines.values())
+        return QuoteBody(currency, tuple(lines.values()), priced.total, can_be_ordered, priced.quote, problem)
+
+    async def _price(
+        self, goods: Sequence[tuple[Product, int]], country: str, code: str, asker: Asker
+    ) -> tuple[Priced | None, QuoteProblem | None]:
+        """Return the figures, and the problem if there is one. If the coupon fails, the figures are without it."""
+        try:
+            terms = await self._pricing.terms(code, asker)
+            return terms.price(goods, country, now_ms(), has_account=bool(asker.user_id)), None
+        except Problem as refusal:
+            problem = QuoteProblem(refusal.code)
+        if not problem.startswith("coupon_"):
+            return None, problem
+        priced, worse = await self._price(goods, country, "", asker)
+        return priced, worse or problem
 
 
-async def quote(store: kvstore.Client, wanted: Sequence[CartLine], limits: Limits) -> QuoteBody:
-    """Return the prices and the stock of goods that are in no cart. Anybody may ask, so an archived product looks like
-    an unknown one."""
-    offers = {sku: offer for sku, offer in (await _offers(store, wanted)).items() if offer.product.is_active}
-    currency = next((offer.product.currency for offer in offers.values()), "")
-    lines = _priced_lines(wanted, offers, currency, limits)
-    return QuoteBody(currency or None, lines, _total(lines), _can_be_ordered(lines))
-
-
-def cart_body(cart: Cart, lines: tuple[CartLineBody, ...] = ()) -> CartBody:
-    """Return the cart as its owner sees it. `lines` are its lines with their prices."""
-    can_be_ordered = _can_be_ordered(lines) and cart.state is CartState.ACTIVE
-    return body_of(CartBody, cart, lines=lines, total=_total(lines), can_be_ordered=can_be_ordered)
+def cart_body(cart: Cart, figures: QuoteBody = _EMPTY) -> CartBody:
+    """Return the cart as its owner sees it. `figures` has its lines with their prices."""
+    can_be_ordered = figures.can_be_ordered and cart.state is CartState.ACTIVE
+    return body_of(CartBody, cart, **asdict(figures) | {"can_be_ordered": can_be_ordered})
 
 
 async def _offers(store: kvstore.Client, lines: Sequence[CartLine]) -> dict[str, _Offer]:
@@ -68,21 +130,6 @@ async def _offers(store: kvstore.Client, lines: Sequence[CartLine]) -> dict[str,
         for line, product, number, picture in zip(lines, found[::3], found[1::3], found[2::3], strict=True)
         if product is not None
     }
-
-
-def _total(lines: tuple[CartLineBody, ...]) -> int | None:
-    total = sum(line.total or 0 for line in lines)
-    return None if total > TOTAL_MAX or any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines) else total
-
-
-def _can_be_ordered(lines: tuple[CartLineBody, ...]) -> bool:
-    return bool(lines) and _total(lines) is not None and all(line.problem is None for line in lines)
-
-
-def _priced_lines(
-    lines: Sequence[CartLine], offers: Mapping[str, _Offer], currency: str, limits: Limits
-) -> tuple[CartLineBody, ...]:
-    return tuple(_line(line, offers.get(line.sku), currency, limits) for line in lines)
 
 
 def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -> CartLineBody:

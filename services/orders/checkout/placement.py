@@ -5,20 +5,22 @@ The transaction compares
 - that the customer's account is not erased. This process may not know yet that the session has ended;
 - that each product's record is unchanged since its price was read. The cache may be stale: then the transaction fails,
   and the products are read and priced again;
+- that the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
 - that the cart is unchanged, if the order is placed from one.
 
 It writes
 - the stock of each product: `Add(on_hand, -quantity, min=…)` and `Add(reserved, +quantity, max=…)`. The quantities of
   one product are summed first. If there is too little stock, the store refuses the whole transaction. The bounds also
   make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`);
+- the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
   a payment, that payment and its job take the place of the job for expiry;
 - the cart as ordered, and the idempotency record. The answer to a copy of the request is made again from the order.
 
 An order that costs nothing is confirmed at once, and its stock is allocated.
 
-Stock is never compared. So customers who buy the same product at the same time do not make each other's transactions
-fail.
+Stock and uses are never compared. So customers who buy the same product, or have the same coupon, do not make each
+other's transactions fail.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from services.contracts.orders import LINES_MAX
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredProduct
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.records import Sku, allocated_key
+from services.orders.catalogue.records import Product, Sku, allocated_key
 from services.orders.catalogue.search import Currency
 from services.orders.checkout.carts import (
     CartLine,
@@ -64,7 +66,9 @@ from services.orders.order.records import (
 from services.orders.payments.api import PaymentInput
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.payment_rules import new_payment
-from services.orders.prices.calculation import Item, calculate
+from services.orders.prices.pricing import Asker, Code, Pricing
+from services.orders.prices.records import take_coupon
+from services.orders.prices.terms import Terms, used_up
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
@@ -101,7 +105,9 @@ class OrderLineInput(LineItemInput, frozen=True):
 class OrderInput(RequestBody, frozen=True):
     """An order to place. Send either `lines` or `cart_id`. If several lines have the same product, the order has one
     line for it. Send `cart_version`, `expected_total` and `expected_currency` as the customer saw them: if the cart or
-    the total has changed, the order is refused. With `payment`, the order is paid in the same request."""
+    the total has changed, the order is refused. With `payment`, the order is paid in the same request.
+
+    Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country."""
 
     bytes_max: ClassVar[int] = LINES_MAX * 1024  # a line with the longest SKU and name has 904 bytes of UTF-8
     schema_adds: ClassVar[dict[str, Any]] = {
@@ -117,6 +123,7 @@ class OrderInput(RequestBody, frozen=True):
     expected_total: Annotated[int, Meta(ge=0, le=TOTAL_MAX)] | UnsetType = UNSET
     expected_currency: Currency | UnsetType = UNSET
     payment: PaymentInput | UnsetType = UNSET
+    coupon: Code | UnsetType = UNSET
 
 
 class RequestedLines(Struct, frozen=True):
@@ -138,6 +145,7 @@ class OrderPlacement:
         self,
         store: kvstore.Client,
         catalogue: Catalogue,
+        pricing: Pricing,
         carts: Carts,
         pay_within_ms: int,
         limits: Limits,
@@ -146,6 +154,7 @@ class OrderPlacement:
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
         self._catalogue = catalogue
+        self._pricing = pricing
         self._carts = carts
         self._pay_within_ms = pay_within_ms
         self._limits = limits
@@ -153,39 +162,42 @@ class OrderPlacement:
         self._unpaid = UnpaidLimits(store, catalogue, limits)
         self._ids = Ids()
 
-    async def place(self, command: IdempotentRequest, user_id: int, given: OrderInput) -> Answer:
+    async def place(self, command: IdempotentRequest, buyer: Asker, given: OrderInput) -> Answer:
         """Place an order. Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
-        `contended`, `invalid_token`."""
+        `contended`, `invalid_token`, and those of `Pricing.terms` and `Terms.price`."""
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         if given.ship_to is not UNSET:
             given = msgspec.structs.replace(given, ship_to=checked_address(given.ship_to, "/ship_to"))
-        is_first = True
+        is_first, user_id = True, buyer.user_id
+        terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredProduct] = []
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-            nonlocal is_first, products, given
+            nonlocal is_first, products, given, terms
             if found and found[0].records:
                 raise session_ended()
             if found:
                 await self._catalogue.load([stored.product.sku for stored in products])
+                terms = await self._pricing.read(terms.code, user_id)
             requested = await self._requested_lines(given, user_id)
             may_be_stale, is_first = is_first, False
             try:
-                products, order = await self._price(given, requested, user_id)
+                products, order = await self._price(given, requested, user_id, terms)
             except Problem as problem:
                 if not may_be_stale:
                     raise
-                # The cached products may be stale. Read them again, and decide again.
+                # The cached products and terms may be stale. Read them again, and decide again.
+                terms = await self._pricing.read(terms.code, user_id)
                 self._catalogue.forget(line.sku for line in requested.lines)
                 if problem.code == "unknown_product" and given.lines is not UNSET:
                     requested = RequestedLines(await self._with_canonical_skus(given.lines))
                     given = msgspec.structs.replace(given, lines=requested.lines)
-                products, order = await self._price(given, requested, user_id)
+                products, order = await self._price(given, requested, user_id, terms)
             unchanged: list[kvstore.Compare] = []
             if not all(map(_STOCK_MARGIN, products)):
                 unchanged = self._unpaid.first_order(order, products)
@@ -198,7 +210,7 @@ class OrderPlacement:
             if how is not UNSET and order.total:
                 method = self._methods.chosen(how.provider, how.token, how.capture, "/payment")
                 payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
-            return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged)
+            return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged, terms)
 
         return await command.run(self._store, prepare, self._first_answer)
 
@@ -239,7 +251,7 @@ class OrderPlacement:
         return products
 
     async def _price(
-        self, given: OrderInput, requested: RequestedLines, user_id: int
+        self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms
     ) -> tuple[list[StoredProduct], Order]:
         """Return the products, and the order with their prices. Raises `Problem`."""
         demand: dict[str, int] = {}
@@ -250,7 +262,8 @@ class OrderPlacement:
         if len(products) < len(skus):
             products = await self._load(skus, requested)
         _check_for_sale(products, requested)
-        order = self._order(products, demand, user_id, requested)
+        country = "" if given.ship_to is UNSET else given.ship_to.country
+        order = self._order(products, demand, user_id, requested, terms, country)
         if given.expected_total not in (UNSET, order.total):
             raise _total_changed(order, "expected_total")
         if given.expected_currency not in (UNSET, order.currency):
@@ -258,13 +271,19 @@ class OrderPlacement:
         return products, order
 
     def _order(
-        self, products: Sequence[StoredProduct], demand: dict[str, int], user_id: int, requested: RequestedLines
+        self,
+        products: Sequence[StoredProduct],
+        demand: dict[str, int],
+        user_id: int,
+        requested: RequestedLines,
+        terms: Terms,
+        country: str,
     ) -> Order:
         """Return the new order. `demand` is the quantity of each SKU. Raises `Problem`: `mixed_currencies`,
-        `too_many_pieces`, `total_too_large`."""
+        `too_many_pieces`, `total_too_large`, and those of `Terms.price`."""
         cart = requested.cart
         currency = products[0].product.currency if cart is None else cart.cart.currency
-        items: list[Item] = []
+        goods: list[tuple[Product, int]] = []
         for stored in products:
             product = stored.product
             if product.currency != currency:
@@ -275,25 +294,26 @@ class OrderPlacement:
             if quantity > limit:
                 detail = f"An order may have at most {limit} pieces of {{}}"
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
-            items.append(Item(product.price, quantity, 0))
-        priced = calculate(items)
+            goods.append((product, quantity))
+        now = now_ms()
+        priced = terms.price(goods, country, now, has_account=True)
         total = priced.total
         lines = [
             OrderLine(
-                stored.product.sku,
-                stored.product.name,
-                item.quantity,
+                product.sku,
+                product.name,
+                quantity,
                 line.unit_price,
                 line.total,
                 discount=line.discount,
                 rate=line.rate,
                 tax=line.tax,
             )
-            for stored, item, line in zip(products, items, priced.lines, strict=True)
+            for (product, quantity), line in zip(goods, priced.lines, strict=True)
         ]
-        if total > TOTAL_MAX:
+        if total > TOTAL_MAX or priced.quote.subtotal > TOTAL_MAX:
             raise Problem("total_too_large", f"An order's total is at most {TOTAL_MAX} minor units")
-        order_id, now, trace = self._ids.next(), now_ms(), tracing.recorded()
+        order_id, trace = self._ids.next(), tracing.recorded()
         if trace:
             tracing.note("order.id", order_id)
         return Order(
@@ -312,6 +332,7 @@ class OrderPlacement:
             cart_id=0 if cart is None else cart.cart.id,
             trace=trace,
             quote=priced.quote,
+            coupon_limit=terms.offer.coupon.customer_limit if terms.offer else 0,
         )
 
     def _attempt(
@@ -321,11 +342,12 @@ class OrderPlacement:
         products: Sequence[StoredProduct],
         order: Order,
         unchanged: Sequence[kvstore.Compare],
+        terms: Terms,
     ) -> Attempt:
-        """Return the transaction that places the order with the writes `created`. It fails if a product or the cart has
-        changed, if another order has the same id, or if the account is erased."""
+        """Return the transaction that places the order with the writes `created`. It fails if a product, the terms or
+        the cart have changed, if another order has the same id, or if the account is erased."""
         erased = erased_key(Service.ORDERS, order.user_id)
-        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), *unchanged]
+        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
         success: list[kvstore.Operation] = []
         for stored, line in zip(products, order.lines, strict=True):
             compare.append(stored.unchanged)
@@ -335,6 +357,8 @@ class OrderPlacement:
             else:
                 success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=0))
                 success.append(kvstore.Add(allocated_key(line.sku), line.quantity))
+        if terms.offer is not None:
+            success += take_coupon(order, terms.offer.coupon.limit)
         success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
@@ -343,7 +367,9 @@ class OrderPlacement:
         def refused(refusal: kvstore.Refused) -> Problem | None:
             if refusal.code != "out_of_range":
                 raise refusal
-            position = refusal.operation[0] // 2
+            position, is_second = divmod(refusal.operation[0], 2)
+            if position == len(products):
+                return used_up(by_customer=bool(is_second))
             if order.total and products[position].stock_margin:
                 for stored in products:  # the store names only the first, and the others may be as stale
                     self._catalogue.learn_stock_margin(stored.product.sku, 0)

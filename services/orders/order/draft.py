@@ -16,6 +16,7 @@ Every draft does this:
 - It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
+- It gives the coupon back when the order is cancelled or expires.
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
@@ -65,6 +66,7 @@ from services.orders.order.records import (
     part_prefix,
     user_order_key,
 )
+from services.orders.prices.records import give_back_coupon
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -384,6 +386,8 @@ class Draft:
         if before.is_first_paying and not order.is_first_paying and order.state is OrderState.PENDING_PAYMENT:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         if order.state is not before.state:
+            if order.quote.coupon and order.state in (OrderState.CANCELLED, OrderState.EXPIRED):  # both are final
+                writes += give_back_coupon(order)
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
         if order.needs_attention != before.needs_attention:

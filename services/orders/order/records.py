@@ -112,6 +112,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     changes of one order follow each other.
 
     - `quote`: how `total` came about. It never changes.
+    - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
     - `stock`: the number in which the stock of the unshipped pieces counts.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
@@ -155,6 +156,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     with_payment: bool = False
     paid_ms: int = 0
     quote: Quote = Quote()
+    coupon_limit: int = 0
 
     @property
     def is_first_paying(self) -> bool:

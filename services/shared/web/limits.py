@@ -63,6 +63,11 @@ class Limit:
         self._keep(client, until)
         return Standing(int((self._window_s - ahead_s) / self._each_s), math.ceil(ahead_s))
 
+    def wait_s(self, client: object) -> int:
+        """Return in how many seconds the client may send its next request, or 0. This counts nothing."""
+        until = self._spread_until.get(client)
+        return 0 if until is None else max(0, math.ceil(until + self._each_s - self._window_s - self._clock_s()))
+
     def add(self, client: object, cost: float) -> None:
         """Count as much as `cost` requests would. This is never refused: the client has to wait later instead."""
         now = self._clock_s()

@@ -47,21 +47,6 @@ def _contents(shipments: list[Shipment]) -> Counter[str]:
     return summed(one.lines for one in shipments) - summed(one.missing for one in shipments)
 
 
-@ORDER_CHECKS("order_total")
-def order_total(case: Case) -> Iterator[Difference]:
-    """An order has exactly one line for each of its products. A line costs its quantity times its unit price, and the
-    order's total is the sum of all lines."""
-    order = case.order
-    skus = [line.sku for line in order.lines]
-    if not skus or len(skus) != len(set(skus)):
-        yield Difference(case.key, "one line for each product", skus)
-    for line in order.lines:
-        if line.quantity < 1 or line.unit_price < 0 or line.total != line.quantity * line.unit_price:
-            yield Difference(case.key, f"{line.quantity} × {line.unit_price} for {line.sku}", line.total)
-    if order.total != sum(line.total for line in order.lines):
-        yield Difference(case.key, sum(line.total for line in order.lines), order.total)
-
-
 @ORDER_CHECKS("line_bounds")
 def line_bounds(case: Case) -> Iterator[Difference]:
     """In each line, 0 ≤ returning + returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld. No number is

@@ -32,6 +32,7 @@ from services.tools.audit import (  # imported because they declare the checks o
 from services.tools.audit.findings import declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, return_index_keys, state_index_key, user_index_key
+from services.tools.audit.prices import CouponUses
 from services.tools.audit.stock import Promised
 from services.tools.audit.view import RECORD_KEY, Grouped, View, batched
 
@@ -59,6 +60,7 @@ class OrderPass:
         self._jobs = jobs
         self._for_books = for_books
         self.promised = Promised()
+        self.coupon_uses = CouponUses()
         self.counts = dict.fromkeys(["order", *PARTS], 0)
         self.charged: set[str] = set()
         self.refunded: set[str] = set()
@@ -135,6 +137,7 @@ class OrderPass:
 
     def _count(self, case: Case) -> None:
         self.promised.add(case)
+        self.coupon_uses.add(case.order)
         counts = self.counts
         counts["order"] += 1
         counts["payment"] += len(case.payments)

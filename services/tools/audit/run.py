@@ -25,6 +25,7 @@ from services.tools.audit.clear_records import check_encrypted
 from services.tools.audit.findings import CODES, Findings, Violation
 from services.tools.audit.notes import check_notes
 from services.tools.audit.orders import OrderPass
+from services.tools.audit.prices import check_coupons
 from services.tools.audit.recorded_changes import check_recorded_changes
 from services.tools.audit.view import Progress, View
 
@@ -103,6 +104,7 @@ async def _run(
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
     checked["notes"] = await check_notes(view, jobs)
     checked["products"] = await stock.check_stock(view, over_orders.promised)
+    checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["stored answers"] = await answers.check_answers(view)
     checked["carts"] = await answers.check_carts(view)

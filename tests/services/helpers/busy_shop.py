@@ -204,6 +204,21 @@ async def _asleep(paid: PaidShop, orders: dict[str, int]) -> None:
     orders["expired"] = order["id"]
     await _expire(paid, order["id"])
     await paid.did(paid.buyer, "/v1/carts")
+    await _with_tax_and_coupon(paid, orders)
+
+
+async def _with_tax_and_coupon(paid: PaidShop, orders: dict[str, int]) -> None:
+    tables = {
+        "home": "DE",
+        "tax_rates": [{"countries": ["DE"], "rate": 19000}],
+        "shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 495}],
+    }
+    for path, body in (("price-tables", tables), ("coupons/TEN", {"percent": 10, "limit": 2, "customer_limit": 2})):
+        assert (await paid.shop.orders.put(f"/v1/{path}", json=body, headers=paid.staff.headers)).ok
+    order = {"lines": [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}], "coupon": "TEN"}
+    buyer = await paid.shop.customer()
+    for name in ("coupon", "coupon again"):
+        orders[name] = (await paid.did(buyer, "/v1/orders", order))["id"]
 
 
 async def _expire(paid: PaidShop, order_id: int) -> None:

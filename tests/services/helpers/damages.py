@@ -245,6 +245,32 @@ async def a_total_that_is_not_the_sum(it: Damaged) -> str:
     return await it.set(it.order("placed"), total=1)
 
 
+@damage("order_total")
+async def a_cent_of_tax_on_the_wrong_line(it: Damaged) -> str:
+    for position, line in enumerate((await it.read(it.order("coupon")))["lines"]):
+        await it.line("coupon", position, tax=line["tax"] + (1, -1)[position])
+    return it.order("coupon")
+
+
+@damage("coupon_uses")
+async def a_coupon_given_back_too_early(it: Damaged) -> str:
+    await it.put("orders/coupon-uses/TEN", 1)
+    return "orders/coupon-uses/TEN"
+
+
+@damage("coupon_limit")
+async def a_coupon_used_too_often(it: Damaged) -> str:
+    await it.set("orders/prices/coupon/TEN", limit=1)
+    return "orders/coupon-uses/TEN"
+
+
+@damage("coupon_limit")
+async def a_coupon_used_too_often_by_one_customer(it: Damaged) -> str:
+    for name in ("coupon", "coupon again"):
+        await it.set(it.order(name), coupon_limit=1)
+    return f"orders/coupon-uses/TEN/{(await it.read(it.order('coupon')))['user_id']}"
+
+
 @damage("line_bounds")
 async def more_delivered_than_shipped(it: Damaged) -> str:
     return await it.line("lines cancelled", delivered=2)

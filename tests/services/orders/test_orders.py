@@ -210,7 +210,7 @@ async def test_place_and_read_an_order(shop: Shop) -> None:
     assert order["user_id"] == ada.id
     assert order["currency"] == "EUR"
     assert order["total"] == 3 * 1250 + 4999
-    none_yet = {"shipped": 0, "delivered": 0, "cancelled": 0, "returned": 0}
+    none_yet = {"shipped": 0, "delivered": 0, "cancelled": 0, "returned": 0, "discount": 0, "rate": 0, "tax": 0}
     assert order["lines"] == [
         {"sku": "cup", "name": "A cup", "quantity": 3, "unit_price": 1250, "total": 3750, **none_yet},
         {"sku": "pot", "name": "A pot", "quantity": 1, "unit_price": 4999, "total": 4999, **none_yet},

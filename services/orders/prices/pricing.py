@@ -1,0 +1,114 @@
+"""Reads the tables and the coupons, caches them for placing orders, and limits the guessing of codes.
+
+The cache may be stale, and that does no harm: the transaction of an order compares `Tables.unchanged`. A code that does
+not exist is never cached. So a new coupon works at once, and need not empty the caches.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Annotated, Final, NamedTuple
+
+from cachetools import FIFOCache
+from msgspec import Meta
+
+import kvstore
+from services.contracts.price_tables import ONE_CODE, PriceTables
+from services.orders.prices.records import (
+    TABLES_KEY,
+    VERSION_KEY,
+    coupon_key,
+    customer_uses_key,
+    decode_coupon,
+    decode_tables,
+    uses_key,
+)
+from services.orders.prices.terms import Offer, Tables, Terms
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
+from services.shared.store.records import read_keys, revision_of
+from services.shared.web.client_addresses import counted_address
+from services.shared.web.limits import Limit
+
+Code = Annotated[
+    str,
+    Meta(
+        pattern=rf"\A{ONE_CODE}\Z",
+        description="The code of a coupon: up to 40 letters (A to Z), digits, hyphens and underscores. Capitals and "
+        "small letters are the same.",
+        examples=["WELCOME10"],
+    ),
+]
+
+_CACHED_MAX: Final = 10_000  # some 5 MB. A coupon that is not cached costs one read
+# Wrong codes in an hour, in one process. A person mistypes a few times, and many people may share an address.
+GUESSES_OF_CUSTOMER: Final = 20
+GUESSES_OF_ADDRESS: Final = 100
+_HOUR_S: Final = 3600.0
+
+
+class Asker(NamedTuple):
+    """Who wants a price. `user_id` is 0 for a guest. `address` is the network address, or empty."""
+
+    user_id: int
+    address: str
+
+
+NOBODY: Final = Asker(0, "")
+
+
+class Pricing:
+    """One per process."""
+
+    def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._store = store
+        self._plain = Terms(Tables(PriceTables(), 0))
+        self._offers: FIFOCache[str, Terms] = FIFOCache(_CACHED_MAX)
+        self._of_customer = Limit("coupons", GUESSES_OF_CUSTOMER, _HOUR_S, clock_s)
+        self._of_address = Limit("coupons", GUESSES_OF_ADDRESS, _HOUR_S, clock_s)
+
+    async def terms(self, code: str, asker: Asker, *, may_be_stale: bool = False) -> Terms:
+        """Return the terms with a code that a customer has typed. It may be empty. Raises `Problem` `coupon_throttled`
+        after too many wrong codes, also for a right one: otherwise the answer would still tell them apart."""
+        if not code:
+            return self._plain if may_be_stale else await self.read()
+        code = code.upper()
+        terms = self._offers.get(code) if may_be_stale else None
+        if terms is None:
+            self._count(asker, is_wrong=False)
+            terms = await self.read(code, asker.user_id)
+        # This counts after the read, so many guesses at the same moment do not get around the limit.
+        self._count(asker, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
+        return terms
+
+    async def read(self, code: str = "", user_id: int = 0) -> Terms:
+        """Return the terms as they are now, with the uses of the coupon. `code` is in capitals. It is one read of the
+        store, and another one if the tables or a coupon have changed."""
+        keys = [VERSION_KEY]
+        if code:
+            keys += [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)]
+        version, *found = await read_keys(self._store, keys)
+        if revision_of(version) != self._plain.tables.version:
+            stored, version, *found = await read_keys(self._store, [TABLES_KEY, *keys])
+            if revision_of(version) != self._plain.tables.version:  # many requests may have read it at once
+                given = PriceTables() if stored is None else decode_tables(stored.value)
+                self._plain = Terms(Tables(given, revision_of(version)))
+                self._offers = FIFOCache(_CACHED_MAX)
+        tables = self._plain.tables
+        if not found or found[0] is None:
+            return Terms(tables, code)
+        offer = Offer.of(decode_coupon(found[0].value))
+        self._offers[code] = Terms(tables, code, offer)
+        return Terms(tables, code, offer, *(int(number.value) if number else 0 for number in found[1:]))
+
+    def _count(self, asker: Asker, *, is_wrong: bool) -> None:
+        """Count a wrong code. Raises `Problem` `coupon_throttled` if there were too many."""
+        for limit, client in ((self._of_customer, asker.user_id), (self._of_address, counted_address(asker.address))):
+            if not client:
+                continue
+            if wait_s := limit.wait_s(client):
+                detail = f"Wait {wait_s} s, or order without a coupon"
+                raise Problem("coupon_throttled", detail, headers={"Retry-After": str(wait_s)})
+            if is_wrong:
+                limit.add(client, 1)

@@ -1,0 +1,144 @@
+"""Applies the shop's tables and a coupon to some goods. Carts, quotes and orders all get their figures here. It is
+pure: the caller gives the time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from operator import attrgetter
+
+from msgspec import Struct
+
+import kvstore
+from services.contracts.currencies import amount_text
+from services.contracts.price_tables import CountriesBody, Coupon, PriceTables, ShippingRate
+from services.contracts.prices import PriceMode
+from services.orders.catalogue.records import Product
+from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate
+from services.orders.prices.records import VERSION_KEY
+from services.shared.problems import Problem, field_problem
+from services.shared.store.ids import parse_moment
+
+
+class Tables:
+    """The tables, arranged for looking up. `version` is the revision of `VERSION_KEY` at which they were read, and
+    `unchanged` holds until the tables or a coupon change."""
+
+    def __init__(self, given: PriceTables, version: int) -> None:
+        self.version = version
+        self.unchanged = kvstore.unchanged(VERSION_KEY, version)
+        self._prices, self._home, self._exports = given.prices, given.home or "", frozenset(given.export_countries)
+        self._tax: dict[tuple[str, str], list[tuple[int, int]]] = {}  # start and rate, the latest start first
+        for start_ms, row in sorted(((_ms(row.starts_at), row) for row in given.tax_rates), key=lambda one: -one[0]):
+            for country in row.countries:
+                self._tax.setdefault((country, row.tax_class), []).append((start_ms, row.rate))
+        self._shipping: dict[str, list[ShippingRate]] = {}  # the cheapest first
+        for rate in sorted(given.shipping_rates, key=attrgetter("price")):
+            for country in rate.countries:
+                self._shipping.setdefault(country, []).append(rate)
+        self._served = frozenset(self._shipping) or self._exports | {country for country, _ in self._tax}
+        self.countries = CountriesBody(given.home, tuple(sorted(self._served)), given.prices)
+
+    def price(self, goods: Sequence[tuple[Product, int]], country: str, off: Discount, at_ms: int) -> Priced:
+        """Return the figures of products of one currency, each with its quantity. An empty `country` is the shop's own.
+        Raises `Problem`: `country_not_served`, `no_tax_rate`, `no_shipping_rate`."""
+        if not self._served:
+            return calculate([Item(product.price, quantity, 0) for product, quantity in goods], self._prices, off)
+        country = country or self._home
+        if country not in self._served:
+            raise _refusal("country_not_served", f"The shop does not deliver to {country}: see GET /v1/countries")
+        is_export = country in self._exports
+        is_taxed = bool(self._tax) and not (is_export and self._prices is PriceMode.NET)
+        items: list[Item] = []
+        weight_g = 0
+        for product, quantity in goods:
+            rate = self._rate(self._home if is_export else country, product, at_ms) if is_taxed else 0
+            items.append(Item(product.price, quantity, rate))
+            weight_g += product.weight_g * quantity
+        shipping_for = partial(self._shipping_price, country, goods[0][0].currency, weight_g)
+        return calculate(items, self._prices, off, shipping_for, country, is_export)
+
+    def _rate(self, country: str, product: Product, at_ms: int) -> int:
+        for start_ms, rate in self._tax.get((country, product.tax_class), ()):
+            if start_ms <= at_ms:
+                return rate
+        detail = f"The shop has no tax rate of the class {product.tax_class} for {country}"
+        raise _refusal("no_tax_rate", f"{detail}: leave out {product.sku}, or tell the shop")
+
+    def _shipping_price(self, country: str, currency: str, weight_g: int, goods: int) -> int:
+        if not self._shipping:
+            return 0
+        for row in self._shipping[country]:
+            if row.currency == currency and goods >= row.goods_min and weight_g <= (row.weight_max_g or weight_g):
+                return row.price
+        detail = f"The shop does not ship {weight_g} g for {amount_text(goods, currency)} to {country}"
+        raise _refusal("no_shipping_rate", f"{detail}: change the order, or ask the shop")
+
+
+class Offer(Struct, frozen=True):
+    """A coupon, arranged for use. `ends_ms` is 0 if it has no end."""
+
+    coupon: Coupon
+    off: Discount
+    starts_ms: int
+    ends_ms: int
+
+    @classmethod
+    def of(cls, coupon: Coupon) -> Offer:
+        off = Discount(coupon.code, coupon.percent, coupon.amount)
+        return cls(coupon, off, _ms(coupon.starts_at), _ms(coupon.ends_at))
+
+    def is_published(self, at_ms: int) -> bool:
+        """Return whether customers may learn that the coupon exists."""
+        return self.coupon.is_active and self.starts_ms <= at_ms
+
+
+class Terms(Struct, frozen=True):
+    """The tables and a coupon, of one version. `code` is what the customer has typed, in capitals, or empty. `offer` is
+    None if there is no such coupon. `uses` and `customer_uses` are 0 if they were not read."""
+
+    tables: Tables
+    code: str = ""
+    offer: Offer | None = None
+    uses: int = 0
+    customer_uses: int = 0
+
+    def price(self, goods: Sequence[tuple[Product, int]], country: str, at_ms: int, *, has_account: bool) -> Priced:
+        """Return the figures with the coupon. Raises `Problem`: those of `Tables.price`, `coupon_unknown`,
+        `coupon_expired`, `coupon_used_up`, `coupon_needs_account`, `coupon_not_applicable`."""
+        if not self.code:
+            return self.tables.price(goods, country, NO_DISCOUNT, at_ms)
+        offer, currency = self.offer, goods[0][0].currency
+        if offer is None or not offer.is_published(at_ms):
+            raise coupon_problem("coupon_unknown", "There is no such coupon: check the code")
+        coupon = offer.coupon
+        if 0 < offer.ends_ms <= at_ms:
+            raise coupon_problem("coupon_expired", f"The coupon ended at {coupon.ends_at}: order without it")
+        if 0 < coupon.limit <= self.uses or 0 < coupon.customer_limit <= self.customer_uses:
+            raise used_up(by_customer=not 0 < coupon.limit <= self.uses)
+        if coupon.customer_limit and not has_account:  # a guest could come again under another name
+            raise coupon_problem("coupon_needs_account", "This coupon has a limit for each customer: sign in to use it")
+        if coupon.currency not in (None, currency):
+            raise coupon_problem("coupon_not_applicable", f"This coupon is for orders in {coupon.currency}")
+        priced = self.tables.price(goods, country, offer.off, at_ms)
+        if priced.quote.subtotal < coupon.goods_min:
+            detail = f"This coupon needs goods for at least {amount_text(coupon.goods_min, currency)}"
+            raise coupon_problem("coupon_not_applicable", detail)
+        return priced
+
+
+def coupon_problem(code: str, detail: str) -> Problem:
+    return field_problem("/coupon", code, detail, problem=code)
+
+
+def used_up(*, by_customer: bool) -> Problem:
+    detail = "You have used this coupon as often as it allows" if by_customer else "The coupon is used up"
+    return coupon_problem("coupon_used_up", f"{detail}: order without it")
+
+
+def _refusal(code: str, detail: str) -> Problem:
+    return field_problem("/ship_to/country", code, detail, problem=code)
+
+
+def _ms(moment: str | None) -> int:
+    return (moment and parse_moment(moment)) or 0

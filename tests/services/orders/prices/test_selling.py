@@ -1,0 +1,262 @@
+"""Tax, shipping and coupons over HTTP: from the tables to the order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from functools import partial
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse
+
+import kvstore
+from services.contracts.price_tables import PriceTables, ShippingRate, TaxRate
+from services.contracts.prices import PriceMode
+from services.orders.catalogue.records import Product
+from services.orders.order import cancellation_rules
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.prices.calculation import NO_DISCOUNT
+from services.orders.prices.pricing import GUESSES_OF_ADDRESS, GUESSES_OF_CUSTOMER, Asker, Pricing
+from services.orders.prices.terms import Tables
+from services.shared.problems import Problem
+from services.shared.store.ids import timestamp
+from services.tools.audit.run import audit
+from tests.services.helpers.shop import Person, Shop, problem
+
+TABLES: dict[str, Any] = {
+    "home": "DE",
+    "tax_rates": [
+        {"countries": ["DE"], "rate": 19000},
+        {"countries": ["DE"], "tax_class": "reduced", "rate": 7000},
+        {"countries": ["AT"], "rate": 20000},
+    ],
+    "export_countries": ["NO"],
+    "shipping_rates": [{"countries": ["DE", "AT", "NO"], "currency": "EUR", "price": 600, "weight_max_g": 2000}],
+}
+PLACES = {"DE": ("10115", "Berlin"), "AT": ("1010", "Wien"), "NO": ("0150", "Oslo"), "FR": ("75001", "Paris")}
+
+
+def address(country: str) -> dict[str, str]:
+    postal_code, city = PLACES[country]
+    return {"name": "Ada", "line1": "1 Street", "postal_code": postal_code, "city": city, "country": country}
+
+
+def lines(**quantities: int) -> list[dict[str, Any]]:
+    return [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
+
+
+class Seller:
+    def __init__(self, shop: Shop, staff: Person) -> None:
+        self.shop, self.staff = shop, staff
+
+    async def put(self, path: str, **body: Any) -> ClientResponse:
+        return await self.shop.orders.put(f"/v1/{path}", json=body, headers=self.staff.headers)
+
+    async def set(self, path: str, **body: Any) -> None:
+        answer = await self.put(path, **body)
+        assert answer.ok, await answer.text()
+
+    async def quote(self, **body: Any) -> Any:
+        return await (await self.shop.orders.post("/v1/quote", json={"lines": lines(cup=1), **body})).json()
+
+    async def order(self, buyer: Person, country: str = "DE", key: str | None = None, **more: Any) -> ClientResponse:
+        body = {"lines": lines(cup=1), "ship_to": address(country), **more}
+        return await self.shop.orders.post("/v1/orders", json=body, headers=buyer.once(key))
+
+    async def used(self, code: str) -> int:
+        return int(
+            (await (await self.shop.orders.get(f"/v1/coupons/{code}", headers=self.staff.headers)).json())["used"]
+        )
+
+    async def is_clean(self) -> bool:
+        report = await audit(self.shop.store)
+        assert not report.violations
+        return report.is_clean
+
+
+@pytest.fixture
+async def seller(shop: Shop) -> Seller:
+    it = Seller(shop, await shop.staff())
+    await shop.stock(it.staff, "cup", 10_000, price=1190)
+    await shop.stock(it.staff, "tea", 100)
+    await it.set("products/tea", name="Tea", price=1190, currency="EUR", tax_class="reduced", weight_g=500)
+    await it.set("price-tables", **TABLES)
+    return it
+
+
+async def test_quote_cart_and_order_have_the_same_figures_and_the_order_keeps_them(seller: Seller) -> None:
+    shop, ada = seller.shop, await seller.shop.customer()
+    await seller.set("coupons/Odd", amount=101, currency="EUR")  # the odd cent is a tie between the lines
+    goods = lines(tea=1, cup=1)
+    quoted = await seller.quote(lines=goods, coupon="odd")
+    assert quoted["total"] == 2 * 1190 - 101 + 600
+    assert quoted["quote"]["by_rate"] == [
+        {"rate": 19000, "net": 1209, "tax": 230, "gross": 1439},
+        {"rate": 7000, "net": 1346, "tax": 94, "gross": 1440},
+    ]
+    path = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
+    await shop.orders.patch(path, json={"lines": goods}, headers=ada.headers)
+    cart = await (await shop.orders.get(f"{path}?country=DE&coupon=ODD", headers=ada.headers)).json()
+    order = await (await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])).json()
+    assert (cart["total"], cart["quote"]) == (order["total"], order["quote"]) == (quoted["total"], quoted["quote"])
+
+    await seller.set("price-tables", **TABLES | {"prices": "net"})
+    await seller.set("coupons/ODD", percent=50, is_active=False)
+    again = await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])
+    assert (
+        await again.json()
+        == order
+        == await (await shop.orders.get(again.headers["Location"], headers=ada.headers)).json()
+    )
+    move = partial(shop.orders.post, f"/v1/orders/{order['id']}/ship-to")
+    await problem(await move(json=address("AT"), headers=ada.once()), 409, "country_fixed")
+    assert (await move(json=address("DE"), headers=ada.once())).ok
+    assert await seller.is_clean()
+
+
+async def test_an_order_never_uses_tables_or_a_coupon_from_the_cache_that_have_changed(seller: Seller) -> None:
+    ada = await seller.shop.customer()
+    await seller.set("coupons/TEN", percent=10)
+    assert (await (await seller.order(ada, coupon="TEN")).json())["total"] == 1071 + 600
+    await seller.set("coupons/TEN", percent=20)
+    await problem(await seller.order(ada, coupon="TEN", expected_total=1671), 409, "total_changed")
+    await seller.set(
+        "price-tables", **TABLES | {"shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 1}]}
+    )
+    assert (await (await seller.order(ada, coupon="TEN")).json())["total"] == 952 + 1
+    await problem(await seller.order(ada, "AT"), 409, "country_not_served")
+    await seller.set("price-tables", **TABLES)
+    assert (await seller.order(ada, "AT")).ok
+    exported = await (await seller.order(ada, "NO")).json()
+    assert (exported["total"], exported["lines"][0]["unit_price"], exported["quote"]["is_export"]) == (1600, 1000, True)
+    assert (await seller.quote(country="NO"))["lines"][0]["total"] == 1000
+
+
+async def test_quote_and_order_name_the_same_problem(seller: Seller) -> None:
+    ada = await seller.shop.customer()
+    await seller.set("coupons/OVER", percent=5, ends_at="2020-01-01T00:00:00Z")
+    await seller.set("coupons/SOON", percent=5, starts_at="2999-01-01T00:00:00Z")
+    await seller.set("coupons/BIG", percent=5, currency="EUR", goods_min=1191)
+    await seller.set("coupons/YEN", amount=5, currency="JPY")
+    cases: list[tuple[str, dict[str, Any]]] = [
+        ("country_not_served", {"country": "FR"}),
+        ("no_tax_rate", {"country": "AT", "lines": lines(tea=1)}),
+        ("no_shipping_rate", {"lines": lines(tea=5)}),
+        ("coupon_unknown", {"coupon": "NONE"}),
+        ("coupon_unknown", {"coupon": "SOON"}),
+        ("coupon_expired", {"coupon": "OVER"}),
+        ("coupon_not_applicable", {"coupon": "BIG"}),
+        ("coupon_not_applicable", {"coupon": "YEN"}),
+    ]
+    for code, body in cases:
+        quoted, total = await seller.quote(**body), 1790 if "coupon" in body else None
+        assert (quoted["problem"], quoted["can_be_ordered"], quoted["total"]) == (code, False, total)
+        await problem(await seller.order(ada, **body), 422 if code == "coupon_unknown" else 409, code)
+
+
+async def test_tables_and_coupons_that_contradict_themselves_are_refused(seller: Seller) -> None:
+    rate = {"countries": ["DE"], "rate": 1}
+    cases: list[tuple[str, str, dict[str, Any]]] = [
+        ("price-tables", "/home", {"tax_rates": [rate]}),
+        ("price-tables", "/tax_rates/1/countries", TABLES | {"tax_rates": [rate, rate]}),
+        ("price-tables", "/tax_rates/0/countries", TABLES | {"tax_rates": [rate | {"countries": ["NO"]}]}),
+        ("price-tables", "/tax_rates/0/countries", TABLES | {"tax_rates": [rate | {"countries": ["UK"]}]}),
+        ("price-tables", "/export_countries", TABLES | {"tax_rates": []}),
+        ("coupons/A", "/percent", {"percent": 1, "amount": 1, "currency": "EUR"}),
+        ("coupons/A", "/currency", {"amount": 1}),
+        ("coupons/A", "/ends_at", {"percent": 1, "ends_at": "2030-02-30T00:00:00Z"}),
+    ]
+    for path, pointer, body in cases:
+        assert (await problem(await seller.put(path, **body), 422, "invalid_body"))["errors"][0]["pointer"] == pointer
+    stale = {**seller.staff.headers, "If-Match": '"1"'}
+    await problem(await seller.shop.orders.put("/v1/price-tables", json={}, headers=stale), 412, "precondition_failed")
+    seller.staff = await seller.shop.customer()
+    for path in ("price-tables", "coupons/A"):
+        await problem(await seller.put(path), 403, "forbidden")
+
+
+def test_the_latest_tax_rate_that_has_begun_and_the_cheapest_shipping_that_fits_count() -> None:
+    rate = partial(TaxRate, ("DE",), "standard")
+    taxes = (rate(16000, timestamp(2000)), rate(19000), rate(21000, timestamp(3000)))
+    row = partial(ShippingRate, ("DE",), "EUR")
+    shipping = (row(900), row(400, 200), row(0, None, 5000), ShippingRate(("DE",), "USD", 1))
+    tables, cup = (
+        Tables(PriceTables(PriceMode.NET, "DE", taxes, (), shipping), 1),
+        Product("c", "", 1000, "EUR", 0, weight_g=100),
+    )
+    assert [tables.price([(cup, 1)], "", NO_DISCOUNT, at).lines[0].rate for at in (1999, 2000, 3000)] == [
+        19000,
+        16000,
+        21000,
+    ]
+    costs = [tables.price([(cup, count)], "", NO_DISCOUNT, 0).quote.shipping_price for count in (2, 3, 4, 5)]
+    assert costs == [400, 900, 900, 0]
+
+
+async def test_a_coupon_comes_back_once_when_its_order_ends(seller: Seller) -> None:
+    shop, ada, bob = seller.shop, await seller.shop.customer(), await seller.shop.customer()
+    await seller.set("coupons/ONCE", percent=10, limit=2, customer_limit=1)
+    assert (await seller.quote(coupon="ONCE"))["problem"] == "coupon_needs_account"
+    first = await (await seller.order(ada, coupon="ONCE")).json()
+    assert "You have" in (await problem(await seller.order(ada, coupon="ONCE"), 409, "coupon_used_up"))["detail"]
+    second = await (await seller.order(bob, coupon="ONCE")).json()
+    assert (await seller.quote(coupon="ONCE"))["problem"] == "coupon_used_up"
+    await problem(await seller.put("coupons/ONCE", percent=10, limit=1), 409, "limit_below_uses")
+
+    def expire(draft: Draft) -> None:
+        draft.now_ms = draft.order.expires_ms
+        cancellation_rules.expire(draft)
+
+    cancel = partial(shop.orders.post, f"/v1/orders/{first['id']}/cancel", json={"reason": "no"})
+    orders = OrderStore(shop.store)
+    await asyncio.gather(cancel(headers=ada.once()), cancel(headers=ada.once()), orders.apply(first["id"], expire))
+    assert await seller.used("ONCE") == 1
+    await asyncio.gather(orders.apply(second["id"], expire), orders.apply(second["id"], expire))
+    assert await seller.used("ONCE") == 0
+    assert (await seller.order(ada, coupon="ONCE")).ok
+    assert await seller.is_clean()
+
+
+async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
+    seller: Seller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await seller.set("coupons/HUNDRED", percent=10, limit=100, customer_limit=1)
+    buyers = [await seller.shop.customer() for _ in range(500)]
+    await seller.quote(coupon="HUNDRED")  # the process now knows the tables
+    store, conflicts = seller.shop.orders_store, []
+    txn = store.txn
+
+    async def counting(*arguments: Any, **options: Any) -> kvstore.TxnResult:
+        result = await txn(*arguments, **options)
+        if not result.succeeded:
+            conflicts.append(result)
+        return result
+
+    assert (await seller.order(buyers[0])).ok  # the first order of a process also creates its keys
+    monkeypatch.setattr(store, "txn", counting)
+    answers = await asyncio.gather(*(seller.order(buyer, coupon="HUNDRED") for buyer in buyers))
+    assert Counter([(await one.json()).get("code") for one in answers]) == {None: 100, "coupon_used_up": 400}
+    assert not conflicts
+    assert await seller.used("HUNDRED") == 100
+    assert await seller.shop.reserved("cup") == 101
+    assert await seller.is_clean()
+
+
+async def test_guessing_codes_is_limited_and_then_a_right_code_looks_like_a_wrong_one(seller: Seller) -> None:
+    await seller.set("coupons/RIGHT", percent=10)
+    now_s = 0.0
+    pricing = Pricing(seller.shop.store, lambda: now_s)
+    for asker, quota in ((Asker(7, ""), GUESSES_OF_CUSTOMER), (Asker(0, "192.0.2.1"), GUESSES_OF_ADDRESS)):
+        await pricing.terms("RIGHT", asker)
+        guesses = await asyncio.gather(
+            *(pricing.terms(f"G{n}", asker) for n in range(quota + 9)), return_exceptions=True
+        )
+        assert sum(isinstance(one, Problem) for one in guesses) == 9
+        with pytest.raises(Problem, match="Wait"):
+            await pricing.terms("RIGHT", asker, may_be_stale=True)
+        assert await pricing.terms("", asker)
+    assert (await pricing.terms("RIGHT", Asker(8, "192.0.2.2"))).offer
+    now_s = 3600 / GUESSES_OF_CUSTOMER
+    assert (await pricing.terms("RIGHT", Asker(7, ""))).offer
