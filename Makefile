@@ -8,7 +8,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim quotes mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "Every day"
@@ -28,6 +28,7 @@ help:
 	@echo
 	@echo "Faults and attacks"
 	@echo "  make sim              simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
+	@echo "  make quotes           10,000 random quotes and their refunds against the rules in exact fractions (QUOTES=10000)"
 	@echo "  make mutants          take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
 	@echo "  make mutation         small faults in the code that decides on money, stock and rights: which one does no test notice?"
 	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
@@ -136,6 +137,10 @@ SIM ?= $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) --nodes $(NODES)
 sim: $(VENV)/installed-to-test
 	@echo "python -m tests.simulation $(SIM)"
 	@$(BIN)/python -m tests.simulation $(SIM)
+
+QUOTES ?= 10000
+quotes: $(VENV)/installed-to-test
+	QUOTES=$(QUOTES) $(BIN)/python -m pytest -q tests/services/orders/prices/test_calculation.py
 
 mutants: $(VENV)/installed-to-test
 	@echo "python -m tests.simulation.report.mutation_table"

@@ -37,11 +37,13 @@ TREE = "working tree"
 # Name on the command line -> workload, connections, peer.
 _WORKLOADS = {
     "sale": (sale.WORKLOAD, sale.BUYERS, ""),
+    "sale-priced": (side.PRICED_SALES, sale.BUYERS, ""),
     "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
     "put": (Kind.PUT, 1, "etcd"),
 }
+_USUAL = [name for name in _WORKLOADS if not name.startswith("sale-")]
 # One measurement takes a minute at most, and its start some seconds. After this time, something hangs.
 _HANGS_S = 300.0
 
@@ -63,8 +65,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("commit", help="the commit to compare with, for example HEAD")
     add(
-        "--workloads", type=some_of(_WORKLOADS), default=",".join(_WORKLOADS),
-        help="some of %(default)s (default: all). `orders` go over HTTP, and `order-hot` straight to the store",
+        "--workloads", type=some_of(_WORKLOADS), default=",".join(_USUAL),
+        help=f"some of {','.join(_WORKLOADS)} (default: %(default)s). `orders` go over HTTP, and `order-hot` straight "
+        "to the store",
     )  # fmt: skip
     add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="other systems: some of %(default)s; or none")
     add("--rounds", type=between(1, 100), default=3, help="how often each is measured (default: %(default)s)")

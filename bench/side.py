@@ -28,6 +28,9 @@ from bench.wrk import Wrk
 KEYS = 2000  # as in `python -m bench core`
 # Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
 USERS = 250
+PRICED_SALES = "paid sales with tax, shipping and a coupon"
+# The options of each kind of sale. A commit that lacks an option sells without it: that is what it is compared with.
+_SALES = {"paid sales": (), PRICED_SALES: ("is_priced",)}
 
 
 def check_imports(tree: Path) -> None:
@@ -39,11 +42,13 @@ def check_imports(tree: Path) -> None:
 
 
 def _measure(workload: str, connections: int, warmup_s: float, window_s: float, scratch: Path) -> Measurement:
-    if workload == "paid sales":
+    if workload in _SALES:
         from bench.sale import measure, orders, shop  # older commits do not have it, and still run the other workloads
 
         run = measure.Run(buyers=connections, warmup_s=warmup_s, window_s=window_s)
-        return measure.measure(shop.Shop(), run, orders.made_up(), scratch, print)
+        run = msgspec.structs.replace(run, **{name: True for name in _SALES[workload] if hasattr(run, name)})
+        measured = measure.measure(shop.Shop(), run, orders.made_up(), scratch, print)
+        return msgspec.structs.replace(measured, workload=workload)
     if workload in list(Workload):
         options = http.Options(peers=(), rounds=1, users=USERS, warmup_s=warmup_s, window_s=window_s)
         [one] = _rounds([Shop("kvstore", Workload(workload))], options, Wrk("wrk"), scratch, Console(quiet=True))

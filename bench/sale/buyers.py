@@ -69,6 +69,7 @@ class Buyers:
         *,
         polls: bool,
         two_requests: bool,
+        coupon: str = "",
     ) -> None:
         """`count` is how many will call `buy`. Unless they poll, `shop` needs a connection for each of them. With
         `two_requests`, the payment is not sent with the order."""
@@ -80,6 +81,7 @@ class Buyers:
         self._ring = ring
         self._orders = orders
         self._two_requests = two_requests
+        self._coupon = b',"coupon":"%b"' % coupon.encode() if coupon else b""
         self._pause_s = count / _FIRST_GUESS_PER_S
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
         self._tokens: dict[int, tuple[bytes, float]] = {}
@@ -111,11 +113,11 @@ class Buyers:
     async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
         if self._two_requests:
-            body = b'{"lines":%b,"ship_to":%b}' % (order.lines, address)
+            body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, self._coupon)
             placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))
             await self._post(b"POST /v1/orders/%d/payments" % placed.id, signed_in, _PAYMENT)
             return placed
-        body = b'{"lines":%b,"ship_to":%b,"payment":%b}' % (order.lines, address, _PAYMENT)
+        body = b'{"lines":%b,"ship_to":%b,"payment":%b%b}' % (order.lines, address, _PAYMENT, self._coupon)
         return _decode(await self._post(b"POST /v1/orders" + (b"" if self._polls else _WAIT), signed_in, body))
 
     async def _post(self, line: bytes, signed_in: bytes, body: bytes) -> bytes:

@@ -27,7 +27,7 @@ from bench.results import BenchError, Measurement
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
-from bench.sale.system import SaleSystem, Setup
+from bench.sale.system import COUPON, SaleSystem, Setup
 from services.shared.events.signatures import new_secret
 from services.shared.web.connections import raise_descriptor_limit
 from services.users.signing_keys import KeyRing
@@ -43,13 +43,15 @@ _PROVIDER_START_S = 300.0  # it reads the books of an aged shop first
 
 class Run(Struct, frozen=True, kw_only=True):
     """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
-    is that of a window. `aged` is the number of sales that the directory has already."""
+    is that of a window. `aged` is the number of sales that the directory has already. With `is_priced`, each sale has
+    tax, shipping costs and a coupon."""
 
     buyers: int = BUYERS
     workers: int = 1
     provider_ms: int = 0
     two_requests: bool = False
     polls: bool = False
+    is_priced: bool = False
     warmup_s: float = 2.0
     window_s: float = 5.0
     sales: int = 0
@@ -80,6 +82,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
         products=demand.products,
         provider_url=f"http://127.0.0.1:{provider_port}",
         workers=run.workers,
+        is_priced=run.is_priced,
         environment={**environment(), "SANDBOX_PSP_API_KEY": key, "SANDBOX_PSP_WEBHOOK_SECRETS": new_secret()},
     )
     setup.directory.mkdir(exist_ok=True)
@@ -124,6 +127,7 @@ class _Load:
             run.buyers,
             polls=run.polls,
             two_requests=run.two_requests,
+            coupon=COUPON if run.is_priced else "",
         )
         for order in demand.orders:  # signing in is not a part of a sale
             self._buyers.authorization(order.customer)

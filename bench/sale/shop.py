@@ -23,7 +23,7 @@ from bench.cluster import ADMIN, NODES, Cluster
 from bench.processes import Server, free_ports, wait_until
 from bench.results import BenchError
 from bench.sale.connections import Connections
-from bench.sale.system import Product, Setup
+from bench.sale.system import COUPON, Product, Setup
 from bench.websystem import CURRENCY, STOCK, wait_ready
 from services.orders.order.records import decode_order
 from services.shared.private_files import access_key
@@ -39,6 +39,12 @@ from services.users.signing_keys import SIGNING_KEYS
 
 _PRODUCTS_AT_ONCE = 16
 _JOBS_MAX = 10  # an idle shop has only the few jobs that never end
+_TABLES = {
+    "home": "GB",  # where the buyers live
+    "tax_rates": [{"countries": ["GB"], "rate": 20_000}],
+    "shipping_rates": [{"countries": ["GB"], "currency": CURRENCY, "price": 495, "weight_max_g": 30_000}],
+}
+_COUPON = {"percent": 10, "limit": 10**9, "customer_limit": 10**9}  # with both limits it costs most
 
 
 class Shop:
@@ -72,6 +78,8 @@ class Shop:
         wait_ready(service, f"http://127.0.0.1:{setup.port}", "listening", processes=1)
         if is_new:
             asyncio.run(self._put_products())
+        if setup.is_priced:
+            asyncio.run(self._put_prices())
         wait_until("the workers", lambda: all("working" in one.output() for one in workers) or None, workers)
 
     def cpu_seconds(self) -> Mapping[str, float]:
@@ -136,9 +144,17 @@ class Shop:
         async with kvstore.connect(self._url(ADMIN)) as store:
             return await count_paid(store)
 
+    def _staff(self) -> bytes:
+        return f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.STAFF, 'bench')}\r\n".encode()
+
+    async def _put_prices(self) -> None:
+        with closing(Connections(self._setup.port, 1)) as service:
+            await service.send(b"PUT /v1/price-tables", self._staff(), msgspec.json.encode(_TABLES))
+            await service.send(b"PUT /v1/coupons/" + COUPON.encode(), self._staff(), msgspec.json.encode(_COUPON))
+
     async def _put_products(self) -> None:
         """Create the products and their stock through the service, as staff do."""
-        staff = f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.STAFF, 'bench')}\r\n".encode()
+        staff = self._staff()
         received = msgspec.json.encode({"delta": STOCK, "reason": "received"})
 
         async def put(product: Product) -> None:

@@ -10,6 +10,8 @@ from msgspec import Struct
 
 from services.users.signing_keys import KeyRing
 
+COUPON = "BENCH"
+
 
 class Product(Struct, frozen=True):
     """`price` is in minor units of `websystem.CURRENCY`. A new shop has `websystem.STOCK` pieces of each product."""
@@ -26,6 +28,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `port` is where it listens on 127.0.0.1, for buyers and for the provider's webhooks.
     - `ring` has the key that signs the buyers' tokens.
     - `environment` is for its processes. It has the provider's secrets.
+    - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
     """
 
     directory: Path
@@ -35,6 +38,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     provider_url: str
     workers: int
     environment: dict[str, str]
+    is_priced: bool = False
 
 
 class SaleSystem(Protocol):

@@ -14,7 +14,7 @@ from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, orders, products, second_factor, sign_in
-from services.pages.staff import audit, customers, overview
+from services.pages.staff import audit, customers, overview, prices
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
 from services.pages.visit import Backends, Site
@@ -37,6 +37,7 @@ _PARTS = (
     overview,
     staff_orders,
     staff_products,
+    prices,
     customers,
     audit,
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import re
 import unicodedata
-from datetime import date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from functools import cache, lru_cache
 from gettext import GNUTranslations, NullTranslations
@@ -22,12 +22,14 @@ from babel.messages import mofile, pofile
 
 from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import rate_text
 
 CATALOGUES: Final = Path(__file__).parent / "locale"
 LANGUAGES: Final = ("en", *sorted(path.stem for path in CATALOGUES.glob("*.po")))
 _TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
 _HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages
 _NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
+_TYPED_MOMENT: Final = "%Y-%m-%dT%H:%M"
 _AMOUNT_CHARS_MAX: Final = 24  # the largest amount has 13 digits
 
 
@@ -74,6 +76,22 @@ class Reader:
         if len(part) > digits or (len(part) == 3 and mark != numbers.get_decimal_symbol(self._locale)):
             return None
         return int(whole + part.ljust(digits, "0"))
+
+    def rate(self, rate: int) -> str:
+        """Return a tax rate in percent, without the sign."""
+        return rate_text(rate).replace(".", numbers.get_decimal_symbol(self._locale))
+
+    def typed_moment(self, timestamp: str | None) -> str:
+        """Return a service's timestamp as the value of a field for day and time, in the shop's time zone."""
+        return datetime.fromisoformat(timestamp).astimezone(self._zone).strftime(_TYPED_MOMENT) if timestamp else ""
+
+    def parse_moment(self, text: str) -> str | None:
+        """Return the value of a field for day and time as the services take it, or None if it is not one."""
+        try:
+            local = datetime.strptime(text, _TYPED_MOMENT).replace(tzinfo=self._zone)
+            return local.astimezone(UTC).isoformat()
+        except (ValueError, OverflowError):
+            return None
 
     def moment(self, timestamp: str) -> str:
         """Return the day and the time of a service's timestamp."""

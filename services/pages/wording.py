@@ -187,6 +187,8 @@ REFUSALS: Final = {
     "payment_in_progress": N_("A payment with this card is in progress already."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
     "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
+    "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
+    "country_fixed": N_("Tax and shipping were calculated for another country. Cancel the order, and order again."),
     "too_many_notes": N_("The order cannot have more notes."),
     "amount_too_large": N_("The amount is too large."),
     "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),
@@ -197,6 +199,15 @@ REFUSALS: Final = {
 }
 _FIELD_ERRORS: Final = {
     "invalid_name": N_("Use letters from A to Z, digits, dots and hyphens. At most 64."),
+    "invalid_percent": N_("Type a number such as 19 or 5.5."),
+    "invalid_countries": N_("One of these is not the code of a country. The United Kingdom is GB."),
+    "rate_twice": N_("One of these countries has a rate of this class with the same start already."),
+    "taxed_export": N_("A country has either tax rates, or is for export."),
+    "needs_home_tax": N_("First add a tax rate. The shop's own country cannot be for export."),
+    "percent_or_amount": N_("Type either a percent or an amount."),
+    "ends_too_early": N_("The end must come after the start."),
+    "invalid_code": N_("Use letters from A to Z, digits and hyphens. At most 40."),
+    "code_taken": N_("A coupon with this code exists already."),
     "invalid_number": N_("Type a whole number."),
     "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
     "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
@@ -219,7 +230,7 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
     error = next((error for error in refusal.errors if field_of(error) == name), None)
     if error is None:
         return ""
-    if not typed.strip() and "password" not in name:
+    if not typed.strip() and "password" not in name and error.code != "percent_or_amount":
         return N_("Fill in this field.")
     if refusal.code != "invalid_body":
         return refusal_text(refusal)

@@ -139,7 +139,8 @@ def access(
 @click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same data.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a summary, as one JSON object.")
 def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
-    """Load test data: a catalogue with pictures, and customers.
+    """Load test data: a catalogue with pictures, and customers. A shop without tables of tax and shipping also gets
+    those of a shop in Germany, and the coupons WELCOME10 and FIVE.
 
     It writes products with the access key of the order service (--endpoints). It writes accounts with the access key of
     the user service (--users-endpoints), and needs USERS_MASTER_KEY for them.

@@ -71,6 +71,8 @@ def _product(visit: Visit) -> dict[str, object]:
         "price": visit.amount("price", visit.text("currency")),
         "currency": visit.text("currency"),
         "customer_limit": visit.number("customer_limit", 0),
+        "tax_class": visit.text("tax_class").lower(),
+        "weight_g": visit.number("weight_g", 0),
         "is_active": bool(visit.text("is_active")),
     }
 

@@ -28,7 +28,7 @@ class OrderLife:
         self._staff = staff
         self._sku = sku
         self._price = price
-        self._id = 0
+        self._id = self._total = 0
 
     async def run(self) -> None:
         """Run all steps. Raises `DemoFailed`."""
@@ -51,14 +51,14 @@ class OrderLife:
                 "ship_to": ADDRESS,
             }  # fmt: skip
             order = await post(self._customer, "/v1/orders", placement)
-            self._id = order["id"]
+            self._id, self._total = order["id"], order["total"]
             step.detail = f"{order['number']}, {order['state']}"
 
     async def _pay(self) -> None:
         with self._report.step("pay the order") as step:
             await self._by_customer("payments", {"token": "tok_ok"})
             seen = await self._until_event("payment.captured")
-            order = await self._order(state="confirmed", payment_status="paid", captured=2 * self._price)
+            order = await self._order(state="confirmed", payment_status="paid", captured=self._total)
             step.detail = f"{_short(seen)}: {order['payment_status']}"
 
     async def _ship(self) -> None:

@@ -19,7 +19,8 @@ from contextlib import closing
 from itertools import islice
 from typing import Final, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, convert
+from msgspec.structs import asdict
 
 import kvstore
 from services.contracts import events
@@ -30,13 +31,16 @@ from services.orders.catalogue.indexes import product_operations
 from services.orders.catalogue.pictures import file_operations, showing_operations
 from services.orders.catalogue.records import Adjustment, picture_hash_key, product_key
 from services.orders.catalogue.resizing import Picture, picture_of
+from services.orders.prices.api import CouponInput, PriceTablesInput, checked_coupon, checked_tables
+from services.orders.prices.records import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import read_keys
+from services.shared.store.records import encode, read_keys
 from services.shared.web.tokens import Role
+from services.tools.seed import prices
 from services.tools.seed.assortment import CATEGORIES
 from services.tools.seed.drawings import Motif, draw, motif_of
 from services.tools.seed.people import SeedUser, user
@@ -83,6 +87,15 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
 
     await _load((product(seed, number) for number in range(1, count + 1)), write, loading, loaded)
     return loading
+
+
+async def load_prices(store: kvstore.Client) -> None:
+    """Write the tables of tax and shipping and the coupons, if the shop has never had tables. Raises `KvError`."""
+    tables = StoredTables(**asdict(checked_tables(convert(prices.TABLES, PriceTablesInput))))
+    writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), NEW_VERSION]
+    for code, coupon in prices.COUPONS.items():
+        writes.append(kvstore.Put(coupon_key(code), encode(checked_coupon(code, convert(coupon, CouponInput)))))
+    await store.txn([kvstore.absent(key) for key in (TABLES_KEY, *map(coupon_key, prices.COUPONS))], writes)
 
 
 async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:

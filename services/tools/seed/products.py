@@ -11,12 +11,15 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.api import ProductInput
 from services.tools.seed.assortment import CATEGORIES, Category, Thing
+from services.tools.seed.prices import REDUCED
 
 _CURRENCY: Final = "EUR"
 # Shares of products that are no longer sold, have no stock, had damaged pieces, or had a stock count.
 _ARCHIVED: Final = 0.02
+_AT_REDUCED_RATE: Final = ("coffee-and-tea", "plants-and-pots")
 _SOLD_OUT: Final = 0.05
 _DAMAGED: Final = 0.15
 _COUNTED: Final = 0.2
@@ -54,6 +57,8 @@ def product(seed: int, number: int) -> SeedProduct:
         "description": _description(chance, category, thing, maker),
         "category": category.slug,
         "is_active": chance.random() >= _ARCHIVED,
+        "tax_class": REDUCED if category.slug in _AT_REDUCED_RATE else STANDARD_CLASS,
+        "weight_g": 10 * (thing.low + thing.high),
     }
     # `convert` checks the fields in the same way as the body of a request.
     return SeedProduct(

@@ -18,7 +18,17 @@ from typing import Any, Final
 from services.tools.shoppers.client import Answer, GaveUp, Refused, ServiceClient, StreamEvent
 
 # The delivery address of all customers.
-ADDRESS: Final = {"name": "A Shopper", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+# In the tables of the test data, the first is at home, two have other tax rates, and the last is an export.
+ADDRESSES: Final = tuple(
+    {"name": "A Shopper", "line1": line1, "postal_code": postal_code, "city": city, "country": country}
+    for line1, postal_code, city, country in (
+        ("Gartenweg 12", "10115", "Berlin", "DE"),
+        ("12 rue des Lilas", "75001", "Paris", "FR"),
+        ("Storgatan 12", "114 55", "Stockholm", "SE"),
+        ("12 Bell Yard", "WC2A 2JR", "London", "GB"),
+    )
+)
+ADDRESS: Final = ADDRESSES[0]
 
 # A token is renewed at a random age between these two. It would be valid for 600 s.
 RENEW_AFTER_S: Final = (60.0, 240.0)

@@ -12,15 +12,16 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from random import Random
 from typing import Any, Final
+from urllib.parse import urlencode
 
 import aiohttp
 from msgspec import Struct
 
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS
-from services.tools.shoppers.accounts import ADDRESS, Account
+from services.tools.shoppers.accounts import ADDRESSES, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused
 from services.tools.shoppers.ledger import Ledger, OrderNote
-from services.tools.shoppers.staff import ReturnsDesk
+from services.tools.shoppers.staff import COUPONS, ReturnsDesk
 from services.tools.shoppers.tally import Tally
 
 GOOD: Final = ("tok_ok",)
@@ -83,6 +84,8 @@ class Customer:
         self._tally = tally
         self._desk = desk
         self._chance = chance
+        self._address = chance.choice(ADDRESSES)
+        self._coupon = {"coupon": chance.choice(COUPONS)} if self._happens(0.4) else {}
 
     async def visit(self) -> None:
         """Make the visit, and count its outcome. Raises nothing."""
@@ -109,7 +112,9 @@ class Customer:
             outcome = await self._cancel(note, "cancelled_unpaid")
             if note.cart_id is None or outcome != "cancelled_unpaid" or self._happens(0.5):
                 return outcome
-            note = await self._place(dict(note.lines), {"cart_id": note.cart_id, "ship_to": ADDRESS}, note.cart_id)
+            note = await self._place(
+                dict(note.lines), {"cart_id": note.cart_id, "ship_to": self._address}, note.cart_id
+            )
         await self._pay(note, has_begun=bool(paying))
         if self._happens(0.08):
             return await self._cancel(note, "cancelled")
@@ -139,7 +144,7 @@ class Customer:
     async def _order_at_once(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
         body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
         if self._happens(0.9):  # otherwise staff have to add an address
-            body["ship_to"] = ADDRESS
+            body["ship_to"] = self._address
         return await self._place(lines, body | paying, None)
 
     async def _order_a_cart(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
@@ -166,7 +171,11 @@ class Customer:
             else:
                 await self._delete_cart(cart["id"])
             raise Left("abandoned_cart")
-        placement = {"cart_id": cart["id"], "cart_version": cart["version"], "ship_to": ADDRESS}
+        placement = {"cart_id": cart["id"], "cart_version": cart["version"], "ship_to": self._address}
+        query = "?" + urlencode({"country": self._address["country"], **self._coupon})
+        cart = (await self._account.ask("GET", "/v1/carts/{}", cart["id"], query=query)).body
+        if cart["problem"]:  # the coupon is used up, and the total is that without it
+            self._coupon = {}
         if cart["total"] is not None:
             placement["expected_total"] = cart["total"]
         try:
@@ -185,9 +194,10 @@ class Customer:
             allowed = (
                 "insufficient_stock",
                 "total_changed",
+                "coupon_used_up",
                 "unpaid_limit",
             )  # some leave many orders unpaid
-            answers = await self._command("/v1/orders", body=body, allowed=allowed)
+            answers = await self._command("/v1/orders", body=body | self._coupon, allowed=allowed)
         except Refused as refused:
             self._ledger.refused(placement)
             raise Left("sold_out" if refused.code == "insufficient_stock" else refused.code) from None
@@ -195,6 +205,7 @@ class Customer:
         if any(answer["id"] != note.id for answer in answers):
             self._tally.error(f"placed_twice: one Idempotency-Key, orders {[answer['id'] for answer in answers]}")
         self._tally.outcomes["(orders placed)"] += 1
+        self._tally.outcomes["(orders with a coupon)"] += bool(self._coupon)
         return note
 
     # --- paying -------------------------------------------------------------------------------------------------------

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
+from services.tools.seed.prices import REDUCED, TABLES
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused
 from services.tools.shoppers.ledger import Ledger, OrderNote
@@ -24,6 +26,10 @@ DELIVERY: Final = (8, 20)  # pieces in a delivery. These are too few, so that pr
 RETURNS_MAX: Final = 10_000
 # These problems are expected, because a customer or a worker may have changed the order first.
 _OVERTAKEN: Final = ("order_state", "not_paid", "amount_too_large", "invalid_body", "too_many_refunds")
+COUPON_TWICE: Final = "HOT-TWICE"  # for each customer
+COUPON_SCARCE: Final = "HOT-SCARCE"
+COUPONS: Final = ("HOT-ALWAYS", COUPON_TWICE, COUPON_SCARCE)
+_SCARCE_USES: Final = 5  # that staff add to it, so that customers often meet its limit
 _NO_ADDRESS: Final = "no_delivery_address"
 _SOLD_OUT: Final = "insufficient_stock"
 
@@ -65,7 +71,12 @@ class Staff:
     # --- products -----------------------------------------------------------------------------------------------------
 
     async def open_shop(self, stock: int) -> None:
-        """Create the products, with at least `stock` pieces of each. Raises `Broken`, `GaveUp`."""
+        """Create coupons, and products with at least `stock` pieces of each. If the shop has no tables of tax and
+        shipping, give it those of the test data. Raises `Broken`, `GaveUp`."""
+        if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
+            await self._account.ask("PUT", "/v1/price-tables", body=TABLES)
+        for code in COUPONS:
+            await self._put_coupon(code)
         for number, sku in enumerate(self._skus):
             await self._put_product(sku, number)
             level = (await self._account.ask("GET", "/v1/products/{}/stock", sku)).body
@@ -73,7 +84,7 @@ class Staff:
                 await self._adjust(sku, stock - level["on_hand"], "opening stock")
 
     async def run_stock(self, every_s: float) -> None:
-        """Restock products, remove broken pieces, and sometimes change a price, until cancelled."""
+        """Restock products, remove broken pieces, and sometimes change a price or a coupon, until cancelled."""
         while True:
             await asyncio.sleep(self._chance.expovariate(1.0) * every_s)
             await self._tried(self._tend(self._chance.choice(self._skus)))
@@ -86,6 +97,19 @@ class Staff:
             await self._adjust(sku, -1, "broken")
         if self._happens(0.05):
             await self._put_product(sku, self._skus.index(sku))
+        if self._happens(0.1):
+            await self._put_coupon(self._chance.choice(COUPONS))
+
+    async def _put_coupon(self, code: str) -> None:
+        body: dict[str, Any] = {"percent": self._chance.choice((5, 15, 33))}
+        if code == COUPON_TWICE:
+            body = {"amount": 333, "currency": "EUR", "customer_limit": 2}
+        elif code == COUPON_SCARCE:
+            body["limit"] = _SCARCE_USES
+            with suppress(Refused):  # it does not exist yet
+                known = (await self._account.ask("GET", "/v1/coupons/{}", code, allowed=("not_found",))).body
+                body["limit"] = max(known["limit"], known["used"] + _SCARCE_USES)
+        await self._account.ask("PUT", "/v1/coupons/{}", code, body=body)
 
     async def _put_product(self, sku: str, number: int) -> None:
         body = {
@@ -93,6 +117,8 @@ class Staff:
             "price": self._chance.choice((499, 990, 1250, 2000, 4999)),
             "currency": "EUR",
             "category": "hot",
+            "tax_class": REDUCED if number % 3 == 1 else "standard",
+            "weight_g": 300 * (number % 4 + 1),
         }
         await self._account.ask("PUT", "/v1/products/{}", sku, body=body)
 

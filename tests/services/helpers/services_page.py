@@ -167,6 +167,7 @@ PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
         "options": lambda: options("orders", "worker"),
     },
     "events.md": {},
+    "prices.md": {},
     "pages.md": {"options": lambda: options("pages")},
 }
 

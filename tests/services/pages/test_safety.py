@@ -134,6 +134,8 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
         "/staff",
         "/staff/orders",
         "/staff/products",
+        "/staff/prices",
+        "/staff/coupons",
         "/staff/customers",
         "/staff/audit",
     ]

@@ -1,0 +1,158 @@
+"""The back office's tables of tax and shipping, and its coupons."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from functools import partial
+from typing import Any, Final
+
+from services.contracts.addresses import COUNTRIES
+from services.contracts.price_tables import ONE_CODE, Coupon, CouponBody, PriceTables
+from services.contracts.prices import PERCENT
+from services.pages.backend import Refusal, wrong_field
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.visit import Visit
+from services.pages.wording import N_
+from services.shared.web import paging
+
+TABLES: Final = "/v1/price-tables"
+_COUPONS_SHOWN: Final = 50
+Json = dict[str, Any]
+
+
+async def show_tables(visit: Visit) -> View:
+    reply = await visit.orders.send("GET", TABLES)
+    return View("staff/prices.html", tables=reply.decoded(PriceTables), etag=reply.headers["ETag"])
+
+
+async def _change(visit: Visit, change: Callable[[Json], None]) -> None:
+    """Change the tables, if they are still those that the form has shown. Raises `Refusal`."""
+    reply, etag = await visit.orders.send("GET", TABLES), visit.header_value("etag")
+    if reply.headers["ETag"] != etag:
+        raise Refusal("precondition_failed", 412)
+    tables = reply.decoded(Json)
+    change(tables)
+    await visit.orders.send(
+        "PUT", TABLES, tables, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
+    )
+    visit.say(N_("Your changes are saved."))
+
+
+async def save_settings(visit: Visit) -> None:
+    exports = _countries(visit, "export_countries")
+    settings = {"prices": visit.text("prices"), "home": visit.text("home"), "export_countries": exports}
+    await _change(visit, lambda tables: tables.update(settings))
+
+
+async def set_row(table: str, read: Callable[[Visit], Json] | None, visit: Visit) -> None:
+    """Replace the row that the form names, or add one after the last. Without `read`, remove the row."""
+    place, rows = visit.number("row"), [] if read is None else [read(visit)]
+
+    def change(tables: Json) -> None:
+        if not 0 <= place <= len(tables[table]):
+            raise Refusal("outdated_form", 409)
+        tables[table][place : place + 1] = rows
+
+    await _change(visit, change)
+
+
+def _tax_rate(visit: Visit) -> Json:
+    if not re.fullmatch(r"[0-9]{1,3}([.,][0-9]{1,3})?", percent := visit.text("rate").removesuffix("%").strip()):
+        raise wrong_field("rate", "invalid_percent")
+    return {
+        "countries": _countries(visit, "countries"),
+        "tax_class": visit.text("tax_class").lower(),
+        "rate": int(Decimal(percent.replace(",", ".")) * PERCENT),
+        "starts_at": _moment(visit, "starts_at"),
+    }
+
+
+def _shipping_rate(visit: Visit) -> Json:
+    currency = visit.text("currency").upper()
+    return {
+        "countries": _countries(visit, "countries"),
+        "currency": currency,
+        "price": visit.amount("price", currency),
+        "weight_max_g": visit.number("weight_max_g", 0) or None,
+        "goods_min": _amount_if_any(visit, "goods_min", currency),
+    }
+
+
+def _countries(visit: Visit, name: str) -> list[str]:
+    codes = visit.text(name).upper().replace(",", " ").split()
+    if not COUNTRIES.issuperset(codes):
+        raise wrong_field(name, "invalid_countries")
+    return sorted(set(codes))
+
+
+def _moment(visit: Visit, name: str) -> str | None:
+    moment = visit.reader.parse_moment(visit.text(name))
+    if visit.text(name) and moment is None:
+        raise wrong_field(name, "invalid_value")
+    return moment
+
+
+def _amount_if_any(visit: Visit, name: str, currency: str) -> int:
+    return visit.amount(name, currency) if visit.text(name) else 0
+
+
+async def show_coupons(visit: Visit) -> View:
+    after = visit.parameter("starting_after")
+    page = await visit.orders.get("/v1/coupons", paging.Page[CouponBody], limit=_COUPONS_SHOWN, starting_after=after)
+    return View("staff/coupons.html", page=page, blank=Coupon(""))
+
+
+async def show_coupon(visit: Visit) -> View:
+    reply = await visit.orders.send("GET", f"/v1/coupons/{visit.part('code')}")
+    return View("staff/coupon.html", coupon=reply.decoded(CouponBody), etag=reply.headers["ETag"])
+
+
+def _coupon(visit: Visit) -> Json:
+    currency = visit.text("currency").upper()
+    if not currency and (visit.text("amount") or visit.text("goods_min")):
+        raise wrong_field("currency", "missing")
+    return {
+        "percent": visit.number("percent", 0),
+        "amount": _amount_if_any(visit, "amount", currency),
+        "currency": currency or None,
+        "goods_min": _amount_if_any(visit, "goods_min", currency),
+        "starts_at": _moment(visit, "starts_at"),
+        "ends_at": _moment(visit, "ends_at"),
+        "limit": visit.number("limit", 0),
+        "customer_limit": visit.number("customer_limit", 0),
+        "is_active": bool(visit.text("is_active")),
+    }
+
+
+async def create_coupon(visit: Visit) -> str:
+    if not re.fullmatch(ONE_CODE, code := visit.text("code")):
+        raise wrong_field("code", "invalid_code")
+    try:
+        await visit.orders.send("PUT", f"/v1/coupons/{code}", _coupon(visit), headers={"If-None-Match": "*"})
+    except Refusal as refusal:
+        raise wrong_field("code", "code_taken") if refusal.code == "precondition_failed" else refusal from None
+    visit.say(N_("The coupon is created."))
+    return f"/staff/coupons/{code.upper()}"
+
+
+async def save_coupon(visit: Visit) -> None:
+    headers = {"If-Match": visit.header_value("etag")}
+    await visit.orders.send("PUT", f"/v1/coupons/{visit.part('code')}", _coupon(visit), headers=headers)
+    visit.say(N_("Your changes are saved."))
+
+
+_ACTIONS: Final = {
+    "settings": save_settings,
+    "tax": partial(set_row, "tax_rates", _tax_rate),
+    "remove-tax": partial(set_row, "tax_rates", None),
+    "shipping": partial(set_row, "shipping_rates", _shipping_rate),
+    "remove-shipping": partial(set_row, "shipping_rates", None),
+}
+PAGES: Final = [
+    Page("/staff/prices", show_tables, Who.STAFF, _ACTIONS),
+    Page("/staff/coupons", show_coupons, Who.STAFF, {"create": create_coupon}),
+    Page(f"/staff/coupons/{{code:{ONE_CODE}}}", show_coupon, Who.STAFF, {"save": save_coupon}),
+]

@@ -1,0 +1,36 @@
+"""Tables of tax and shipping, and coupons, for a shop in Germany. They are test data, and no advice on tax."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+# The standard rate and one reduced rate, in thousandths of a percent.
+_RATES: Final = {
+    "DE": (19000, 7000), "AT": (20000, 10000), "ES": (21000, 10000), "FR": (20000, 5500), "IT": (22000, 10000),
+    "NL": (21000, 9000), "PL": (23000, 8000), "SE": (25000, 12000),
+}  # fmt: skip
+_EXPORTS: Final = ["CH", "CN", "GB", "JP", "NO", "US"]
+_ABROAD: Final = sorted(_RATES.keys() - {"DE"})
+REDUCED: Final = "reduced"
+
+# The bodies of `PUT /v1/price-tables` and of `PUT /v1/coupons/{code}`.
+TABLES: Final[dict[str, Any]] = {
+    "home": "DE",
+    "tax_rates": [
+        {"countries": [country], "tax_class": tax_class, "rate": rate}
+        for country, rates in _RATES.items()
+        for tax_class, rate in zip(("standard", REDUCED), rates, strict=True)
+    ],
+    "export_countries": _EXPORTS,
+    "shipping_rates": [
+        {"countries": ["DE"], "currency": "EUR", "price": 490},
+        {"countries": ["DE"], "currency": "EUR", "price": 0, "goods_min": 5000},
+        {"countries": _ABROAD, "currency": "EUR", "price": 990, "weight_max_g": 2000},
+        {"countries": _ABROAD, "currency": "EUR", "price": 1690},
+        {"countries": _EXPORTS, "currency": "EUR", "price": 1990},
+    ],
+}
+COUPONS: Final[dict[str, dict[str, Any]]] = {
+    "WELCOME10": {"percent": 10},
+    "FIVE": {"amount": 500, "currency": "EUR", "goods_min": 2500, "customer_limit": 1},
+}

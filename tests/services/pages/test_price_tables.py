@@ -1,0 +1,41 @@
+"""Staff set tax, shipping and coupons in the back office."""
+
+from __future__ import annotations
+
+from tests.services.pages.conftest import Pages
+
+
+async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
+    staff = await pages.staff()
+
+    async def total(**body: str) -> object:
+        answer = await pages.paid.shop.orders.post("/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}], **body})
+        return (await answer.json())["total"]
+
+    assert "charges no tax" in (await staff.open("/staff")).text()
+    await (await staff.open("/staff/prices")).submit("settings", {"home": "DE", "prices": "net"})
+    await staff.submit("add-tax", {"countries": "de, uk", "rate": "5,5"}, 422)
+    assert "The United Kingdom is GB" in staff.text("#add-tax")
+    await staff.submit("add-tax", {"countries": "de fr"})
+    await staff.submit("add-tax", {"rate": "19"}, 422)
+    assert "the same start already" in staff.text("#add-tax")
+    await staff.submit("add-tax", {"starts_at": "2999-01-01T00:00"})
+    await staff.submit("add-shipping", {"price": "9"})
+    outdated = staff.fields("remove-tax-0")
+    await staff.submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
+    assert (await staff.request("POST", staff.url, data=outdated)).status == 412
+    await staff.submit("remove-tax-1")
+    assert "5.5 % · standard · Germany, France" in staff.text("#tax-rates")
+    assert "charges no tax" not in staff.text()
+    assert await total() == 2110  # (12.50 + 7.50) × 1.055
+
+    await (await staff.open("/staff/coupons")).submit("create", {"code": "spring"}, 422)
+    assert "either a percent or an amount" in staff.text("#create")
+    await staff.submit("create", {"amount": "10", "currency": "eur", "ends_at": "2999-06-01T12:30", "limit": 3})
+    assert await total(coupon="SPRING") == 1055
+    assert staff.fields("save")["ends_at"] == "2999-06-01T12:30"
+    await staff.submit("save", {"is_active": None})
+    assert await total(coupon="SPRING") == 2110
+    await (await staff.open("/staff/coupons")).submit("create", {"code": "Spring", "percent": 5}, 422)
+    assert "exists already" in staff.text("#create")
+    assert "0 / 3" in staff.text("#coupons")
