@@ -1,1 +1,1 @@
-"""What an order costs: the calculation, the tables of tax and shipping, and coupons."""
+"""The price of an order: the calculation, the tables of tax and shipping, and coupons."""

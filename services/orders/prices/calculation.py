@@ -21,7 +21,7 @@ class Item(Struct, frozen=True, gc=False):
 
 
 class Discount(Struct, frozen=True, gc=False):
-    """What a coupon takes off the goods: `percent` of them, or `amount` minor units."""
+    """The discount of a coupon: `percent` of the goods, or `amount` minor units."""
 
     code: str = ""
     percent: int = 0

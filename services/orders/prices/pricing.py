@@ -49,7 +49,7 @@ _HOUR_S: Final = 3600.0
 
 
 class Asker(NamedTuple):
-    """Who wants a price. `user_id` is 0 for a guest. `address` is the network address, or empty."""
+    """The person who wants a price. `user_id` is 0 for a guest. `address` is the network address, or empty."""
 
     user_id: int
     address: str
@@ -78,7 +78,7 @@ class Pricing:
         if terms is None:
             self._count(asker, is_wrong=False)
             terms = await self.read(code, asker.user_id)
-        # This counts after the read, so many guesses at the same moment do not get around the limit.
+        # This counts after the read. Otherwise guesses at the same moment would get around the limit.
         self._count(asker, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
         return terms
 

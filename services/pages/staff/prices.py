@@ -13,7 +13,7 @@ from services.contracts.price_tables import ONE_CODE, Coupon, CouponBody, PriceT
 from services.contracts.prices import PERCENT
 from services.pages.backend import Refusal, wrong_field
 from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.routing import Action, Page, Who
 from services.pages.visit import Visit
 from services.pages.wording import N_
 from services.shared.web import paging
@@ -144,7 +144,7 @@ async def save_coupon(visit: Visit) -> None:
     visit.say(N_("Your changes are saved."))
 
 
-_ACTIONS: Final = {
+_ACTIONS: Final[dict[str, Action]] = {
     "settings": save_settings,
     "tax": partial(set_row, "tax_rates", _tax_rate),
     "remove-tax": partial(set_row, "tax_rates", None),
