@@ -39,6 +39,7 @@ NAVIGATION = {
     "The shop": {
         "docs/pages": "In the browser",
         "docs/services": "Services",
+        "docs/prices": "Tax, shipping and coupons",
         "docs/payments": "Payment providers",
         "docs/site/providers": "Their interface",
         "docs/events": "Events",

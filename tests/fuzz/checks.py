@@ -30,6 +30,11 @@ _OF_FORM = frozenset(
 _NOT_OF_SCHEMAS = frozenset(
     {"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code", "url_refused", "unknown_type"}
 )
+# The same for rows of the price tables and fields of a coupon that contradict each other.
+_NOT_OF_SCHEMAS |= {
+    "needs_home", "needs_home_tax", "taxed_export", "rate_twice", "percent_or_amount", "needs_currency",
+    "ends_too_early", "invalid_moment",
+}  # fmt: skip
 _IF_MATCH = re.compile(IF_MATCH_PATTERN)
 
 

@@ -192,6 +192,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_lost_rights.py::test_a_repeated_command_of_former_staff_is_not_answered",
     ),
     "promotion": ("services/users/test_administration.py::test_each_role_has_its_rights",),
+    "coupons": (
+        "services/orders/prices/test_selling.py::test_guessing_codes_is_limited",
+        "services/orders/prices/test_selling.py::test_500_buyers_at_once_get_exactly_100_of_100_coupons",
+    ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
     "curiosity": (
         "services/shared/store/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",

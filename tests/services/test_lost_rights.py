@@ -20,6 +20,8 @@ CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 # Changes that are not commands. All others are guarded by `idempotency.py`.
 GUARDED_ALONE = {
     "put_product",
+    "put_price_tables",
+    "put_coupon",
     "put_picture",
     "delete_picture",
     "change_role",
@@ -67,6 +69,8 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await users.get("/v1/audit", headers=mallory.at_users),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
         await orders.put("/v1/products/cup/picture", data=saved(plain(RED)), headers=mine),
+        await orders.put("/v1/price-tables", json={}, headers=mine),
+        await orders.put("/v1/coupons/FREE", json={"percent": 100}, headers=mine),
         await orders.delete("/v1/products/cup/picture", headers=mine),
         await orders.post("/v1/products/cup/stock", json={"delta": 1, "reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.once()),

@@ -58,6 +58,7 @@ from services.orders.order.records import (
     TOTAL_MAX,
     Order,
     OrderLine,
+    Payment,
     ShipTo,
     StockHeld,
     decode_order,
@@ -187,7 +188,7 @@ class OrderPlacement:
             requested = await self._requested_lines(given, user_id)
             may_be_stale, is_first = is_first, False
             try:
-                products, order = await self._price(given, requested, user_id, terms)
+                products, order, payment = await self._price(given, requested, user_id, terms)
             except Problem as problem:
                 if not may_be_stale:
                     raise
@@ -197,7 +198,7 @@ class OrderPlacement:
                 if problem.code == "unknown_product" and given.lines is not UNSET:
                     requested = RequestedLines(await self._with_canonical_skus(given.lines))
                     given = msgspec.structs.replace(given, lines=requested.lines)
-                products, order = await self._price(given, requested, user_id, terms)
+                products, order, payment = await self._price(given, requested, user_id, terms)
             unchanged: list[kvstore.Compare] = []
             if not all(map(_STOCK_MARGIN, products)):
                 unchanged = self._unpaid.first_order(order, products)
@@ -206,10 +207,6 @@ class OrderPlacement:
             ship_to = b""
             if given.ship_to is not UNSET:
                 ship_to = await self._personal.encode(ShipTo(**msgspec.structs.asdict(given.ship_to)), SHOP)
-            payment, how = None, given.payment
-            if how is not UNSET and order.total:
-                method = self._methods.chosen(how.provider, how.token, how.capture, "/payment")
-                payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
             return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged, terms)
 
         return await command.run(self._store, prepare, self._first_answer)
@@ -252,8 +249,9 @@ class OrderPlacement:
 
     async def _price(
         self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms
-    ) -> tuple[list[StoredProduct], Order]:
-        """Return the products, and the order with their prices. Raises `Problem`."""
+    ) -> tuple[list[StoredProduct], Order, Payment | None]:
+        """Return the products, the order with their prices, and its payment. Raises `Problem`, also if the provider
+        does not take this total."""
         demand: dict[str, int] = {}
         for line in requested.lines:
             demand[line.sku] = demand.get(line.sku, 0) + line.quantity
@@ -268,7 +266,11 @@ class OrderPlacement:
             raise _total_changed(order, "expected_total")
         if given.expected_currency not in (UNSET, order.currency):
             raise _total_changed(order, "expected_currency")
-        return products, order
+        payment, how = None, given.payment
+        if how is not UNSET and order.total:
+            method = self._methods.chosen(how.provider, how.token, how.capture, "/payment")
+            payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
+        return products, order, payment
 
     def _order(
         self,

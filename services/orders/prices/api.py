@@ -46,7 +46,7 @@ from services.shared.web.etags import check_match, etag, tagged_response
 from services.shared.web.paging import Page, PageQuery, page_of
 
 # The 27 countries of the EU with five classes and their past rates need half as many. Each process arranges the tables
-# again after a change, which takes some milliseconds for a body of the largest size.
+# again after a change, so their size is also limited in bytes.
 ROWS_MAX: Final = 500
 _ROWS_RECORDED: Final = 10  # of each table in one entry of the audit log, which has at most some kilobytes
 _LAST_MS: Final = 32_503_680_000_000  # the year 3000
@@ -61,6 +61,7 @@ Country = Annotated[
     ),
 ]
 _Countries = Annotated[tuple[Country, ...], Meta(min_length=1, max_length=len(COUNTRIES))]
+_Currency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 
 
@@ -77,7 +78,7 @@ class ShippingRateInput(RequestBody, frozen=True):
     """A `ShippingRate`."""
 
     countries: _Countries
-    currency: Currency
+    currency: _Currency
     price: Price
     weight_max_g: Annotated[int, Meta(ge=1, le=10**12)] | None = None
     goods_min: Price = 0
@@ -101,7 +102,7 @@ class CouponInput(RequestBody, frozen=True):
 
     percent: Annotated[int, Meta(ge=0, le=100, examples=[10])] = 0
     amount: Price = 0
-    currency: Currency | None = None
+    currency: _Currency | None = None
     goods_min: Price = 0
     starts_at: Moment | None = None
     ends_at: Moment | None = None
@@ -221,7 +222,7 @@ class PriceApi:
 def checked_tables(given: PriceTablesInput) -> PriceTables:
     """Return the tables as they are stored. Raises `Problem` `invalid_body`."""
     if given.home is None and (given.tax_rates or given.shipping_rates or given.export_countries):
-        raise field_problem("/home", "missing", "Name the shop's own country")
+        raise field_problem("/home", "needs_home", "Name the shop's own country")
     _countries([given.home] if given.home else [], "/home")
     exports = _countries(given.export_countries, "/export_countries")
     if exports and (not given.tax_rates or given.home in exports):
@@ -256,7 +257,7 @@ def checked_coupon(code: str, given: CouponInput) -> StoredCoupon:
     if given.currency is not None:
         _check_currency(given.currency, "/currency")
     elif given.amount or given.goods_min:
-        raise field_problem("/currency", "missing", "An amount needs a currency")
+        raise field_problem("/currency", "needs_currency", "An amount needs a currency")
     starts_at, ends_at = _moment(given.starts_at, "/starts_at"), _moment(given.ends_at, "/ends_at")
     if starts_at and ends_at and ends_at <= starts_at:
         raise field_problem("/ends_at", "ends_too_early", "The coupon would end before it begins")
@@ -279,7 +280,7 @@ def _moment(text: str | None, pointer: str) -> str | None:
         return None
     moment_ms = parse_moment(text)
     if moment_ms is None or not 0 < moment_ms < _LAST_MS:
-        raise field_problem(pointer, "invalid_value", "Send a day of the calendar, between the years 1970 and 3000")
+        raise field_problem(pointer, "invalid_moment", "Send a day of the calendar, between the years 1970 and 3000")
     return timestamp(moment_ms)
 
 

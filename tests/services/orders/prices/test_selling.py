@@ -132,6 +132,12 @@ async def test_an_order_never_uses_tables_or_a_coupon_from_the_cache_that_have_c
     exported = await (await seller.order(ada, "NO")).json()
     assert (exported["total"], exported["lines"][0]["unit_price"], exported["quote"]["is_export"]) == (1600, 1000, True)
     assert (await seller.quote(country="NO"))["lines"][0]["total"] == 1000
+    admin = await seller.shop.admin()
+    for about, change in (
+        ("prices/tables", "price=1 weight_max_g=None goods_min=0 DE"),
+        ("coupons/TEN", '"percent":20'),
+    ):
+        assert change in await (await seller.shop.orders.get(f"/v1/audit?about={about}", headers=admin.headers)).text()
 
 
 async def test_quote_and_order_name_the_same_problem(seller: Seller) -> None:
@@ -244,7 +250,7 @@ async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
     assert await seller.is_clean()
 
 
-async def test_guessing_codes_is_limited_and_then_a_right_code_looks_like_a_wrong_one(seller: Seller) -> None:
+async def test_guessing_codes_is_limited(seller: Seller) -> None:
     await seller.set("coupons/RIGHT", percent=10)
     now_s = 0.0
     pricing = Pricing(seller.shop.store, lambda: now_s)
