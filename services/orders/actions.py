@@ -105,7 +105,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
 def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
     lines = trials.found.order.lines
     unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
-    free = tuple(LineItem(line.sku, line.open) for line in lines if line.open and not line.unit_price)
+    free = tuple(LineItem(line.sku, line.open) for line in lines if line.open and not line.total)
     for goods in (unshipped, free):
         if goods and trials.allows(fulfilment_rules.ship, goods, "", ""):
             yield ActionBody(OrderAction.SHIP, lines=goods)
@@ -140,5 +140,5 @@ def _shipping_hold(draft: Draft, *, is_staff: bool) -> ShippingHold | None:
     order = draft.order
     if is_staff and not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):
         return ShippingHold.MONEY_WENT_BACK
-    has_price = any(line.open and line.unit_price for line in order.lines)
+    has_price = any(line.open and line.total for line in order.lines)
     return ShippingHold.REFUNDED if has_price and order.refunded and not payment_rules.may_ship_goods(draft) else None

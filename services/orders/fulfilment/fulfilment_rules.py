@@ -81,7 +81,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     if not draft.has_address:
         raise Problem("no_delivery_address", _what_to_do_next(draft))
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
-    if any(line.unit_price for line, _ in goods) and not payment_rules.may_ship_goods(draft):
+    if any(line.total for line, _ in goods) and not payment_rules.may_ship_goods(draft):
         raise Problem(
             "not_paid",
             "The money for these goods was refunded: cancel them, or ship only the lines that cost nothing",

@@ -50,8 +50,8 @@ class Case(Struct, frozen=True):
 
 
 def cancelled_worth(line: OrderLine) -> int:
-    """Return the price of the cancelled goods of a line."""
-    return line.cancelled * line.unit_price
+    """Return the price of the cancelled goods of a line: their part of its total, rounded half up."""
+    return (2 * line.total * line.cancelled + line.quantity) // (2 * line.quantity or 1)
 
 
 ORDER_CHECKS: Final = Checks[Case]()

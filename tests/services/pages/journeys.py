@@ -213,6 +213,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
         "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
+        "staff-prices": "/staff/prices", "staff-coupons": "/staff/coupons", "staff-coupon": "/staff/coupons/FIVE",
         "demo": "/demo",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip
