@@ -69,6 +69,7 @@ class PaymentStatus(StrEnum):
 
     NONE = "none"
     AUTHORISED = "authorised"
+    DUE_ON_DELIVERY = "due_on_delivery"
     PARTIALLY_PAID = "partially_paid"
     PAID = "paid"
     PARTIALLY_REFUNDED = "partially_refunded"
@@ -167,6 +168,11 @@ class PaymentFlow(StrEnum):
     def is_by_hand(self) -> bool:
         """Whether staff record the money that comes and goes, because no provider tells of it."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
+
+    @property
+    def may_arrive_late(self) -> bool:
+        """Whether money may still come after the payment has ended, because the customer pays outside the shop."""
+        return self in (PaymentFlow.REDIRECT, PaymentFlow.QR, PaymentFlow.TRANSFER)
 
 
 class PaymentMethodBody(Struct, frozen=True):
@@ -268,6 +274,7 @@ class OrderAction(StrEnum):
     CHANGE_ADDRESS = "change_address"
     REQUEST_RETURN = "request_return"
     CAPTURE = "capture"
+    MARK_PAID = "mark_paid"
     REFUND = "refund"
     SETTLE_OUTSIDE = "settle_outside"
     SHIP = "ship"
@@ -305,7 +312,8 @@ class ShippingHold(StrEnum):
 
 class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
-    moment. `owed_refunds` are the numbers of the failed refunds that the shop has to pay in another way."""
+    moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
+    and those of a bank transfer or of cash."""
 
     order: OrderBody
     payments: list[PaymentBody]

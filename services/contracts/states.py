@@ -146,6 +146,7 @@ class PaymentEvent(StrEnum):
     VOID = "be_voided"
     FINISH_VOID = "finish_voiding"
     LAPSE = "lapse"
+    ARRIVE_LATE = "arrive_late"
 
 
 _P, _PE = PaymentState, PaymentEvent
@@ -222,6 +223,12 @@ PAYMENT: Final = StateMachine(
     Transition(
         _P.VOIDING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED, "the same, for a part of it", "the money is refunded",
     ),
+    Transition(
+        _P.VOIDED, _PE.ARRIVE_LATE, _P.CAPTURING,
+        "the customer has paid outside the shop after all, and no other payment is live",
+        "the same transaction records the capture",
+    ),
+    Transition(_P.FAILED, _PE.ARRIVE_LATE, _P.CAPTURING, "the same", "the same"),
 )  # fmt: skip
 
 # The provider may be working on these payments, or holds or has taken money for them. An order has at most one such

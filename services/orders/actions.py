@@ -98,6 +98,8 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
     for attempt in trials.found.payments:
         for payment in trials.results(payment_rules.capture, attempt):
             yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
+        for payment in trials.results(payment_rules.mark_paid, attempt, None, ""):
+            yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
     for refund in trials.results(payment_rules.refund, None, ""):
         yield ActionBody(OrderAction.REFUND, amount=refund.amount)
 

@@ -154,7 +154,7 @@ class OrderJobs:
                 await self._capture(run, found, payment)
             case PaymentState.VOIDING:
                 await self._void(run, payment)
-            case PaymentState.AUTHORISED | PaymentState.PARTIALLY_CAPTURED | PaymentState.CAPTURED:
+            case _ if _may_move_by_itself(payment):
                 await self._reconcile(run, order_id, attempt)
             case _:
                 await run.finish()
@@ -167,7 +167,7 @@ class OrderJobs:
             assert found is not None  # orders are never deleted
             join(found.order.trace)
             payment = found.payments[attempt]
-            if payment.state not in (PaymentState.AUTHORISED, *TAKEN):
+            if not _may_move_by_itself(payment):
                 break
             try:
                 charge = await self._present_charge(payment)
@@ -190,6 +190,9 @@ class OrderJobs:
         """Return the result of a payment, and send it if it has none. Raises `Again`."""
         provider = self._provider(payment)
         abilities = provider.method.abilities
+        if payment.is_unwanted and Ability.VOID_UNSEEN in abilities:
+            # It need not be sent: the void that follows also stops a copy that another worker may have sent.
+            return await self._find(payment, _lookup(payment)) or Pending("")
         request = Authorise(
             key=payment.request_key,
             amount=payment.amount,
@@ -318,6 +321,9 @@ class OrderJobs:
                     payment_rules.refund_failed(draft, number, result.code)
                 case ProviderRefused():
                     payment_rules.refund_failed(draft, number, PROVIDER_REFUSED)
+                case _ if payment.flow.is_by_hand:
+                    if payment_rules.waits_for_staff(draft, draft.refunds[number]):
+                        draft.want_attention(payment_rules.REFUND_BY_HAND)
                 case _:
                     raise Again(PROVIDER_PENDING)
 
@@ -389,6 +395,15 @@ class OrderJobs:
         if payment.state is PaymentState.AUTHORISING:
             await self._orders.apply(payment.order_id, lambda draft: payment_rules.lost(draft, payment.attempt))
         return Again(PROVIDER_UNKNOWN)
+
+
+def _may_move_by_itself(payment: Payment) -> bool:
+    """Return whether the provider may have news of a payment for which no request is in progress."""
+    if payment.flow.is_by_hand:
+        return False
+    if payment.state in (PaymentState.VOIDED, PaymentState.FAILED):
+        return payment.flow.may_arrive_late and bool(payment.charge)
+    return payment.state in (PaymentState.AUTHORISED, *TAKEN)
 
 
 def _lookup(payment: Payment) -> Lookup:

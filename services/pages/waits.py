@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from services.contracts.orders import OrderBody, ShippingHold
+from services.contracts.orders import OrderBody, PaymentFlow, PaymentStatus, ShippingHold
 from services.contracts.prices import price_without
 from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
 from services.pages.order_view import OrderView
@@ -33,7 +33,11 @@ def _to_ship(order: OrderBody) -> int:
 
 def _waits_for_capture(order: OrderBody) -> bool:
     owed = price_without(order.total, [(line, line.cancelled) for line in order.lines])
-    return order.state is OrderState.CONFIRMED and order.captured < owed
+    return order.state is OrderState.CONFIRMED and order.captured < owed and not _waits_for_cash(order)
+
+
+def _waits_for_cash(order: OrderBody) -> bool:
+    return order.payment_status is PaymentStatus.DUE_ON_DELIVERY
 
 
 def in_short(order: OrderBody) -> str:
@@ -50,7 +54,9 @@ def in_short(order: OrderBody) -> str:
         return N_("Shipment or cancellation") if order.refunded >= order.captured > 0 else N_("Shipment")
     if order.return_status in _WAITS_FOR_GOODS:
         return N_("Returned goods")
-    return N_("Delivery") if any(line.shipped > line.delivered for line in order.lines) else ""
+    if any(line.shipped > line.delivered for line in order.lines):
+        return N_("Delivery")
+    return N_("Payment") if _waits_for_cash(order) else ""
 
 
 def in_full(view: OrderView, reader: Reader) -> list[Wait]:
@@ -67,6 +73,8 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "provider", N_("The payment provider is releasing the money that it holds."), {}
     elif view.is_paying:
         yield "provider", N_("The payment provider is working on the payment. This usually takes a moment."), {}
+    elif order.expires_at and payment is not None and payment.instructions and payment.flow is PaymentFlow.TRANSFER:
+        yield "customer", N_("The bank transfer has not arrived yet. The goods are reserved until %(time)s."), until
     elif order.expires_at and payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
         yield "customer", N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
     elif order.expires_at:
@@ -84,6 +92,8 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "shop", N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
     elif to_ship:
         yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": to_ship}
+    if _waits_for_cash(order) and not to_ship:
+        yield "carrier", N_("The carrier collects the money on delivery, and hands it to the shop."), {}
     for shipment in view.shipments:
         if shipment.state is ShipmentState.SHIPPED:
             values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}
@@ -99,7 +109,9 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
             )
     for refund in view.refunds:
         amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
-        if refund.state is RefundState.PENDING:
+        if refund.state is RefundState.PENDING and refund.number in view.owed_refunds:
+            yield "shop", N_("The shop has to send %(amount)s back."), amount
+        elif refund.state is RefundState.PENDING:
             yield "provider", N_("%(amount)s is being sent back through the payment provider."), amount
         elif refund.number in view.owed_refunds:
             yield "shop", N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount

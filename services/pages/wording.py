@@ -29,6 +29,7 @@ STATES: Final = {
     "unknown": (N_("No answer yet"), "warn"),
     "requires_action": (N_("Needs confirmation"), "warn"),
     "authorised": (N_("Authorised"), "info"),
+    "due_on_delivery": (N_("To be paid on delivery"), "info"),
     "capturing": (N_("Being captured"), "info"),
     "partially_captured": (N_("Partly paid"), "warn"),
     "captured": (N_("Paid"), "good"),
@@ -95,6 +96,8 @@ WORK_LISTS: Final = {
 ATTENTION: Final = {
     "late_capture": N_("The money arrived after the order had ended. Check that it was refunded."),
     "refund_failed": N_("A refund has failed. Refund again, or pay the customer in another way."),
+    "refund_by_hand": N_("Send the customer the money of the refund below. Then mark the refund as paid."),
+    "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
     "capture_refused": N_("The provider refused to capture the money. Capture it again, or cancel the order."),
     "hold_lost": N_("The bank no longer holds the money. The customer has to pay again."),
     "refunded_at_provider": N_("Somebody refunded money at the provider. Check that before you ship."),

@@ -39,11 +39,21 @@ main.add_command(flash_sale)
 @click.option(
     "--psp-url", envvar="SANDBOX_PSP_URL", help="Also check the books of the sandbox provider at this address."
 )
-@click.option("--provider", help="Also check the books of your payment provider: module:function that returns it.")
+@click.option(
+    "--provider",
+    "providers",
+    multiple=True,
+    help="Also check the books of this payment provider: its name, or module:function. Repeat it for several.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.option("--list-checks", is_flag=True, help="List the checks, and run none.")
 def audit(
-    endpoints: str, users_endpoints: str, psp_url: str | None, provider: str | None, as_json: bool, list_checks: bool
+    endpoints: str,
+    users_endpoints: str,
+    psp_url: str | None,
+    providers: tuple[str, ...],
+    as_json: bool,
+    list_checks: bool,
 ) -> None:
     """Check all orders, payments, stock and accounts.
 
@@ -59,12 +69,34 @@ def audit(
         if list_checks:
             print_checks()
             return
-        opened = load_providers([provider] if provider else [], psp_url or "")[0] if provider or psp_url else None
+        names = (*providers, "sandbox") if psp_url else providers
+        opened = load_providers(names, psp_url or SANDBOX_URL) if names else ()
         sys.exit(uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json)))
     except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
         drop_output()
         click.ClickException(str(error)).show()
         sys.exit(COULD_NOT)
+
+
+@main.command("check-provider")
+@click.argument("provider")
+@click.option("--token", default="", help="A test card that succeeds, if the provider takes tokens.")
+@click.option("--declined-token", default="", help="A test card that is declined.")
+@click.option("--amount", type=click.IntRange(4), default=1000, show_default=True, help="Each payment, in minor units.")
+@click.option("--currency", default="EUR", show_default=True, help="The currency of the payments.")
+@click.option("--psp-url", envvar="SANDBOX_PSP_URL", default=SANDBOX_URL, help="Address of the sandbox provider.")
+def check_provider(provider: str, psp_url: str, **options: Any) -> None:
+    """Test the adapter of a payment provider.
+
+    PROVIDER is a name, or module:function. The tests make about 15 payments, so use a test account. If a payment needs
+    a customer, its address is printed, and you pay there.
+
+    Exit codes: 0 the adapter keeps the contract; 1 it does not.
+    """
+    from services.orders.payments.loading import load_providers
+    from services.tools.check_provider import run_checks
+
+    sys.exit(0 if uvloop.run(run_checks(load_providers([provider], psp_url)[0], **options)) else 1)
 
 
 @main.command("sandbox-psp")

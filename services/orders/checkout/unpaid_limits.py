@@ -11,9 +11,9 @@ is scarce.
 
 **Scarce.** Otherwise the customer's orders of the last day are read. (If customers have longer than a day to pay, it is
 that time.) The unpaid ones among them may hold `unpaid_pieces` of the product, and there may be `unpaid_orders` of
-them. Orders that expired or were cancelled without a payment also count. So nobody can reserve the goods again and
-again. The transaction compares the number of the customer's orders, so two orders at the same time cannot pass
-together.
+them. Orders that expired or were cancelled without a payment also count, and so does cash on delivery. So
+nobody can reserve the goods again and again. The transaction compares the number of the customer's orders, so two
+orders at the same time cannot pass together.
 
 **A first order.** In a sale most customers order only once. So the first small order of a customer is placed without
 reading others: its transaction compares that there are none. That takes only one round trip.
@@ -126,7 +126,11 @@ class UnpaidLimits:
     async def _check(self, scarce: list[_ScarceLine], recent: list[int]) -> None:
         """Check the limits. `recent` are the ids of the customer's recent orders. Raises `Problem` `unpaid_limit`."""
         orders = await read_values(self._store, map(order_key, recent), decode_order)
-        unpaid = [one for one in orders if not one.captured and (one.state in _NOT_PAID or not one.total)]
+        unpaid = [
+            one
+            for one in orders
+            if not one.captured and (one.state in _NOT_PAID or one.is_due_on_delivery or not one.total)
+        ]
         count = sum(one.total > 0 for one in unpaid)
         if count >= self._limits.unpaid_orders:
             detail = f"You have {count} recent unpaid orders, and {scarce[0].line.sku} is scarce"

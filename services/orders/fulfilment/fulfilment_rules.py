@@ -68,7 +68,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     state = SHIPMENT.next(None, ShipmentEvent.SHIP)
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"An order that is {order.state} cannot be shipped")
-    if order.captured < order.owed:
+    if order.captured < order.owed and not order.is_due_on_delivery:
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture the rest first")
     if not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):

@@ -29,6 +29,8 @@ def payment_status(order: Order) -> PaymentStatus:
     if not order.captured:
         if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED) and order.owed == 0:
             return PaymentStatus.PAID  # it costs nothing, perhaps because lines were cancelled
+        if order.is_due_on_delivery:
+            return PaymentStatus.DUE_ON_DELIVERY
         return PaymentStatus.AUTHORISED if order.authorised else PaymentStatus.NONE
     if given_back:
         return PaymentStatus.REFUNDED if given_back >= order.captured else PaymentStatus.PARTIALLY_REFUNDED

@@ -34,6 +34,7 @@ from msgspec import Struct, ValidationError, convert
 from msgspec.structs import replace
 
 import kvstore
+from services.contracts.orders import PaymentFlow
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.order.bodies import order_of, part_body
@@ -207,8 +208,7 @@ class Draft:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
         if self.order.state is OrderState.PENDING_PAYMENT and not self._before.order.is_first_paying:
-            job = jobs.cancel(Service.ORDERS, EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
-            self._writes[job.start] = job
+            self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
 
@@ -250,6 +250,8 @@ class Draft:
         """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and is sent,
         unless the time to pay is over."""
         live = self.order.live_payment
+        if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
+            self.set(is_due_on_delivery=payment.state is PaymentState.AUTHORISED)
         if payment.state in LIVE and live != payment.attempt:
             assert not live or payment.state is PaymentState.CREATED, "an order has at most one live payment"
             self.set(live_payment=live or payment.attempt)
@@ -352,6 +354,11 @@ class Draft:
         """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
         job = jobs.put(Service.ORDERS, kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
         self._writes[job.key] = job
+
+    def unschedule(self, kind: str, subject: str, due_ms: int) -> None:
+        """Delete the durable job that is due at `due_ms`, if there is one."""
+        job = jobs.cancel(Service.ORDERS, kind, subject, due_ms)
+        self._writes[job.start] = job
 
     # --- for the store ------------------------------------------------------------------------------------------------
 

@@ -123,6 +123,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       longer under way, and at this moment at the latest (`erasure.py`).
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `with_payment`: the transaction that placed the order also stored its first payment.
+    - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
     - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
     """
 
@@ -155,6 +156,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     trace: str = ""
     with_payment: bool = False
     paid_ms: int = 0
+    is_due_on_delivery: bool = False
     quote: Quote = Quote()
     coupon_limit: int = 0
 

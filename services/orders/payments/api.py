@@ -18,7 +18,7 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.orders import CaptureMode, PaymentBody, PaymentMethodBody, RefundBody
-from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, RefundState
+from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, LIVE, RefundState
 from services.orders.catalogue.search import Currency
 from services.orders.order.bodies import part_body
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject
@@ -101,6 +101,14 @@ class CaptureInput(RequestBody, frozen=True):
     """A capture. Without `amount`, the authorised amount is captured, as far as it is still owed."""
 
     amount: Amount | None = None
+
+
+class PaidInput(RequestBody, frozen=True):
+    """Money that has come by bank transfer or in cash. `amount` is in minor units. `reference` names the proof, such as
+    the number of the bank statement. The customer sees it."""
+
+    amount: Amount
+    reference: Text
 
 
 class RefundInput(RequestBody, frozen=True):
@@ -225,6 +233,22 @@ class PaymentEndpoints:
         return await self._orders.change(call.command, call.caller, id, payment_rules.capture, attempt, body.amount)
 
     @post(
+        "/v1/orders/{id}/payments/{attempt}/mark-paid",
+        {200: PaymentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("order_state", "total_changed"),
+    )
+    async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
+        """Mark a bank transfer or cash on delivery as paid
+
+        The amount must be the one that is due. If a transfer comes after its order has ended, mark it all the same.
+        Then the order gets a refund, which staff have to send.
+        """
+        rule = payment_rules.mark_paid
+        return await self._orders.change(call.command, call.caller, id, rule, attempt, body.amount, body.reference)
+
+    @post(
         "/v1/orders/{id}/refunds",
         {201: RefundBody},
         access=Access.STAFF,
@@ -245,10 +269,12 @@ class PaymentEndpoints:
         problems=("order_state",),
     )
     async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Answer:
-        """Settle a failed refund outside the provider
+        """Settle a refund outside the provider
 
-        Call this after you have given the money back by other means, for example by transfer. It counts as refunded
-        then. If the order is `cancelling`, this can complete the cancellation.
+        This is for a refund that has failed, and for each refund of a bank transfer or of cash. Call it after you have
+        given the money back, for example by transfer. It counts as refunded then.
+
+        If the order is `cancelling`, this can complete the cancellation.
         """
         return await self._orders.change(call.command, call.caller, id, payment_rules.settle_outside, number, body.note)
 
@@ -317,7 +343,8 @@ class WebhookEndpoints:
         elif part is not None:
             payment = decode_payment(part.value)
             is_known = name == Operation.AUTHORISE or event.key == payment.request_key
-            is_stored = is_known and payment.state not in IN_FLIGHT
+            may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
+            is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
         if mark is not None or (is_stored and event.news is not News.CHANGE):
             return
         job = jobs.put(Service.ORDERS, kind, subject, once=True)

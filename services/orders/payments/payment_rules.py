@@ -10,6 +10,7 @@
   the provider (`job_handlers.py`).
 - A payment that has had a job counts as *possibly sent*: a worker may send it at any moment, also one that has lost
   the job. So only an answer of the provider ends it. After that answer, a late copy of the request has no effect.
+- A bank transfer and cash on delivery have no provider that tells of money. Staff do: `mark_paid`, `settle_outside`.
 """
 
 from __future__ import annotations
@@ -50,8 +51,10 @@ PAYMENTS_MAX: Final = 20
 REFUNDS_MAX: Final = 50
 CAPTURES_MAX: Final = 20
 # A webhook tells when the customer has confirmed a payment. The provider is also asked this often, in case the webhook
-# is lost.
+# is lost. Later the pause is a tenth of the payment's age: a page that nobody pays costs 36 requests in half an hour.
 ACTION_POLL_MS: Final = 15_000
+# After a payment page or a QR code was voided, the provider is asked once more. A customer may have been paying.
+LATE_POLL_MS: Final = 3_600_000
 
 REASON_CANCELLED: Final = "order_cancelled"
 _FAILED: Final = RefundState.FAILED
@@ -62,6 +65,8 @@ _GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDI
 LATE_CAPTURE: Final = "late_capture"
 REFUND_FAILED: Final = "refund_failed"
 CAPTURE_REFUSED: Final = "capture_refused"
+REFUND_BY_HAND: Final = "refund_by_hand"
+PAID_TWICE: Final = "paid_twice"
 HOLD_LOST: Final = "hold_lost"
 # How long the customer may pay again after an authorisation has lapsed. The goods stay reserved in this time. Staff
 # have to write to the customer, and a weekend may pass before the customer reads it.
@@ -153,8 +158,14 @@ def capture(draft: Draft, attempt: int, amount: int | None = None) -> Payment:
     state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"A payment of an order that is {order.state} cannot be captured")
+    if payment.flow.is_by_hand:
+        raise Problem("order_state", "This payment cannot be captured: mark it as paid when the money has come")
     rest = min(payment.authorised, order.owed) - payment.captured
     amount = rest if amount is None else amount
+    if payment.has_one_capture and (payment.captured or amount < rest):
+        raise Problem(
+            "order_state", "This provider allows one capture: capture all that is owed, or cancel goods first"
+        )
     if payment.captures >= CAPTURES_MAX:
         raise _too_large(f"A payment may have at most {CAPTURES_MAX} captures: cancel the goods that are not paid")
     if rest <= 0 or amount > rest:
@@ -162,6 +173,33 @@ def capture(draft: Draft, attempt: int, amount: int | None = None) -> Payment:
     number = payment.captures + 1
     key = request_key(order.id, attempt, Operation.CAPTURE, number)
     return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
+
+
+def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) -> Payment:
+    """Record that the money of a bank transfer, or the cash, has come. `amount` is what staff have got, in minor units:
+    it must be what is due. If the order has ended meanwhile, the money has to be refunded. Raises `Problem`:
+    `not_found`, `order_state`, `total_changed`."""
+    payment = draft.find(Payment, attempt)
+    is_late = payment.flow.may_arrive_late and payment.state is PaymentState.VOIDED
+    if not payment.flow.is_by_hand:
+        raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
+    if not (is_late or payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED)):
+        raise Problem("order_state", f"A payment that is {payment.state} cannot be marked as paid")
+    if is_late and draft.live_payment is not None:
+        other = f"payment {draft.order.live_payment}"
+        raise Problem("order_state", f"The customer has chosen {other} since: mark that one, or send the money back")
+    due = min(payment.amount, draft.order.owed) if payment.state is PaymentState.AUTHORISED else payment.amount
+    if amount not in (None, due):
+        detail = f"{amount_text(due, payment.currency)} are due: settle the difference with the customer first"
+        raise field_problem("/amount", "total_changed", detail, problem="total_changed")
+    charge = Charge(payment.charge, payment.currency, payment.amount, due, 0)
+    if is_late:
+        arrived_late(draft, attempt, charge)
+    else:
+        if payment.state is PaymentState.AUTHORISED:
+            draft.move(payment, PaymentEvent.CAPTURE, capture_amount=due)
+        captured(draft, attempt, charge)
+    return draft.put(draft.payments[attempt], reference=reference)
 
 
 def refund(
@@ -242,7 +280,7 @@ def may_ship_goods(draft: Draft) -> bool:
     """Return whether goods with a price may still be shipped. If all money was refunded, they may be shipped only if
     the refund was goodwill: the last refund was, or without goodwill the customer has paid for the goods that stay."""
     order = draft.order
-    if order.captured > order.refunded:
+    if order.captured > order.refunded or order.is_due_on_delivery:
         return True
     last = next((one for one in reversed(draft.refunds.values()) if one.state is not _FAILED), None)
     is_goodwill = last is not None and last.is_goodwill
@@ -266,12 +304,14 @@ def refund_due(draft: Draft, overpaid_before: int) -> int:
 def withdraw(draft: Draft, payment: Payment) -> None:
     """End a payment that is not wanted any more. If it waits for another one, it fails. If it is authorised, it is
     voided. If money was taken, it is refunded. If the result is still open, the payment is marked as unwanted, and gets
-    a new job, because the old one may be parked."""
+    a new job. The old one may be parked, or have a copy of the order with which a worker would still charge it."""
     if payment.state is PaymentState.CREATED:
         draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
     elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
         _void(draft, payment, is_unwanted=True)
     elif payment.state in IN_FLIGHT:
+        if payment.state is PaymentState.AUTHORISING:
+            draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
     elif payment.captured > payment.refunded:
         give_back(draft, payment.captured - payment.refunded, REASON_CANCELLED)
@@ -295,10 +335,20 @@ def release(draft: Draft) -> None:
         withdraw(draft, payment)
 
 
+def waits_for_staff(draft: Draft, refund: Refund) -> bool:
+    """Return whether staff have to send the money of a pending refund, because no provider does."""
+    return refund.state is RefundState.PENDING and draft.payments[refund.attempt].flow.is_by_hand
+
+
 def settle_outside(draft: Draft, number: int, note: str) -> Refund:
-    """Staff gave the money of a failed refund back by other means: by transfer, or in cash. Raises `Problem`:
-    `not_found`, `order_state`."""
+    """Staff gave the money of a refund back by other means: by transfer, or in cash. The refund has failed, or belongs
+    to a payment that staff marked as paid. Raises `Problem`: `not_found`, `order_state`."""
     failed = draft.find(Refund, number)
+    if waits_for_staff(draft, failed):
+        refund_succeeded(draft, number, "")
+        if not any(waits_for_staff(draft, one) for one in draft.refunds.values()):
+            draft.mark_attended(REFUND_BY_HAND)
+        return draft.put(draft.refunds[number], note=note)
     state = REFUND.next(failed.state, RefundEvent.SETTLE_OUTSIDE)
     if failed.origin is not RefundOrigin.SHOP:
         raise Problem("order_state", "The money of this refund came back to the shop: there is nothing to give back")
@@ -334,6 +384,8 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
         action_qr=action.qr,
         instructions=action.instructions,
     )
+    if payment.expires_ms > draft.order.expires_ms > draft.now_ms and not payment.is_unwanted:
+        draft.set(expires_ms=payment.expires_ms)  # the job for expiry finds the new time, and comes again then
     wait_for_customer(draft, attempt)
 
 
@@ -345,7 +397,9 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
     if payment.is_unwanted or draft.now_ms >= order.expires_ms:
         withdraw(draft, payment)
     elif payment.poll_ms <= max(draft.now_ms, asked_ms):
-        poll_ms = draft.now_ms + ACTION_POLL_MS
+        poll_ms = draft.now_ms + max(ACTION_POLL_MS, (draft.now_ms - payment.created_ms) // 10)
+        if payment.flow.is_by_hand:  # there is nobody to ask
+            poll_ms = order.expires_ms
         draft.put(payment, poll_ms=poll_ms)
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
 
@@ -375,7 +429,8 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         captured(draft, attempt, charge)
     elif not is_wanted:
         withdraw(draft, payment)
-    if is_wanted and payment.capture is CaptureMode.AUTOMATIC and draft.order.captured < order.owed:
+    is_automatic = payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_by_hand
+    if is_wanted and is_automatic and draft.order.captured < order.owed:
         capture(draft, attempt)
 
 
@@ -419,6 +474,21 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
         if excess > 0:  # lines were cancelled during the capture
             give_back(draft, excess, REASON_CANCELLED)
     settle(draft)
+
+
+def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
+    """Money has come for a payment that was voided or has failed. It counts as any capture does: it pays an order that
+    still waits, and is refunded if the order has ended. But an order has only one live payment. If there is another
+    one, staff have to refund the money at the provider."""
+    if charge.captured <= charge.refunded:
+        return
+    if draft.live_payment is not None:
+        draft.want_attention(PAID_TWICE)
+        return
+    draft.move(draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure="")
+    if charge.refunded or charge.charged_back:
+        _reconcile_soon(draft, attempt)
+    captured(draft, attempt, charge)
 
 
 def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
@@ -465,6 +535,8 @@ def voided(draft: Draft, attempt: int) -> None:
     """The void has succeeded: the provider no longer holds the amount."""
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION)
+    if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_by_hand:
+        draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_MS)
     draft.set(authorised=0)
     settle(draft)
 

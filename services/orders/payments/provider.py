@@ -90,6 +90,11 @@ class Method(Struct, frozen=True, kw_only=True):
         if self.abilities.isdisjoint((Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER)):
             raise ValueError(f"the provider {self.name} must be able to capture: at once, or later")
 
+    @property
+    def names_on_books(self) -> frozenset[str]:
+        """The names of the providers whose payments are on the books of this one."""
+        return self.same_books | {self.name}
+
     def amounts(self, currency: str) -> range:
         """Return the amounts that can be paid in a currency. There are none if the provider does not take it."""
         if self.currencies and currency not in self.currencies:

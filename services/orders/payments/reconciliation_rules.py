@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.orders import RefundOrigin
-from services.contracts.states import PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
+from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.order.draft import Draft, settle
 from services.orders.order.records import Payment, Refund
 from services.orders.payments import payment_rules
@@ -34,9 +34,12 @@ _CODES: Final = {RefundOrigin.PROVIDER: REFUNDED_AT_PROVIDER, RefundOrigin.CHARG
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Record the differences between the provider's charge and the payment. The payment must be authorised or captured.
+    """Record the differences between the provider's charge and the payment. The payment must not be in progress.
     The draft must be made from the order as it was before the provider was asked."""
     payment = draft.find(Payment, attempt)
+    if payment.state not in LIVE:
+        payment_rules.arrived_late(draft, attempt, charge)
+        return
     if charge.is_voided and payment.state is PaymentState.AUTHORISED:
         payment_rules.hold_lost(draft, attempt)
         return

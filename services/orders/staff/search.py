@@ -67,7 +67,7 @@ class WaitsFor(StrEnum):
     """The work that an order waits for. An order may wait for several things at once.
 
     - `capture`: it is confirmed, and less is captured than is owed.
-    - `shipment`: it is confirmed and paid, and has pieces that are still to be shipped.
+    - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces that are still to be shipped.
     - `delivery`: it has shipped pieces that are not delivered.
     - `return_decision`: it has a return that is requested.
     - `return_goods`: it has a return that is approved or partially received.
@@ -94,7 +94,8 @@ def _may_wait_for(order: Order, work: WaitsFor) -> bool:
         case WaitsFor.CAPTURE:
             return is_confirmed and order.captured < order.owed
         case WaitsFor.SHIPMENT:
-            return is_confirmed and order.captured >= order.owed and any(line.open for line in order.lines)
+            is_payable = order.captured >= order.owed or order.is_due_on_delivery
+            return is_confirmed and is_payable and any(line.open for line in order.lines)
         case WaitsFor.DELIVERY:
             return any(line.shipped > line.delivered for line in order.lines)
         case WaitsFor.RETURN_DECISION | WaitsFor.RETURN_GOODS:

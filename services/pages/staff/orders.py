@@ -107,6 +107,12 @@ async def capture(visit: Visit) -> None:
     visit.say(N_("The capture is on its way to the provider."))
 
 
+async def mark_paid(visit: Visit) -> None:
+    body = {"amount": _money(visit), "reference": visit.text("reference")}
+    await visit.command(_part(visit, "payments", "mark-paid"), body)
+    visit.say(N_("The payment is marked as paid."))
+
+
 async def refund(visit: Visit) -> None:
     body = {"amount": _money(visit), "reason": visit.text("reason"), "goodwill": bool(visit.text("goodwill"))}
     await visit.command(order_path(visit, "/refunds"), body)
@@ -180,6 +186,7 @@ async def add_note(visit: Visit) -> None:
 
 _ACTIONS: Final[dict[str, Action]] = {
     "capture": capture,
+    "mark-paid": mark_paid,
     "refund": refund,
     "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
     "ship": ship,

@@ -185,6 +185,14 @@ class BooksPass:
         if payment is None or order is None:
             self._findings.add(CHARGE_UNKNOWN, key, "a payment for this charge", "no payment")
             return
+        if payment.provider not in self._books.method.names_on_books:
+            self._findings.add(
+                CHARGE_UNKNOWN, key, f"a charge at {payment.provider}", f"{charge.id} at another provider"
+            )
+            return
+        may_be_late = payment.state in ("voided", "failed") and payment.flow in ("redirect", "qr")
+        if may_be_late and 0 < charge.captured == charge.refunded:  # staff have refunded it at the provider
+            return
         if payment.charge not in ("", charge.id):
             self._findings.add(CHARGE_UNKNOWN, key, f"{payment.charge}, which the payment names", charge.id)
         if payment.state == "created" or payment.failure == "withdrawn":

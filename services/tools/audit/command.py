@@ -29,7 +29,7 @@ _CELL_CHARS: Final = 90  # longer texts in a column are wrapped
 _WIDTH_UNBOUNDED: Final = 100_000  # if the output is not a terminal, no text is cut
 
 
-async def run_audit(endpoints: str, users_endpoints: str, open_provider: OpenProvider | None, *, as_json: bool) -> int:
+async def run_audit(endpoints: str, users_endpoints: str, providers: Sequence[OpenProvider], *, as_json: bool) -> int:
     """Run the auditor, and print its report. `users_endpoints` is empty if both services have one store. Returns the
     exit code: 0 no violation, 1 violations, 2 the audit failed."""
     try:
@@ -39,7 +39,7 @@ async def run_audit(endpoints: str, users_endpoints: str, open_provider: OpenPro
             aiohttp.ClientSession(connector=outgoing()) as session,
         ):
             await check_both_are_there(store, store_of_users)
-            books = _books(open_provider(session)) if open_provider is not None else None
+            books = [_books(open_provider(session)) for open_provider in providers]
             console = Console(stderr=True)
             columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
             with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:

@@ -38,6 +38,8 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
             "voided",
         ),  # the last two if it is refused
         "voiding": ("voided", "captured", "partially_captured"),  # the last two if it was captured before the void
+        "voided": ("capturing",),  # if the money came after all
+        "failed": ("capturing",),
     },
     "refund": {
         "": ("pending", "succeeded"),  # the last one if somebody made it at the provider

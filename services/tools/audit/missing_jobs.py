@@ -17,7 +17,7 @@ from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB,
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 from services.tools.audit.findings import Difference, declare
-from services.tools.audit.money import waits
+from services.tools.audit.money import BY_HAND, waits
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.view import View
 
@@ -61,10 +61,11 @@ def forgotten_payment(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_refund")
 def forgotten_refund(case: Case) -> Iterator[Difference]:
-    """Each pending refund has a job that continues it."""
+    """Each pending refund has a job that continues it, unless staff have to send the money."""
+    by_hand = {payment.attempt for payment in case.payments if payment.flow in BY_HAND}
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
-        if refund.state == "pending" and not case.jobs.has("refund", subject):
+        if refund.state == "pending" and refund.attempt not in by_hand and not case.jobs.has("refund", subject):
             yield Difference(case.part("refund", refund.number), f"a job refund/{subject}", "none")
 
 

@@ -15,6 +15,7 @@ from services.tools.audit.order_case import ORDER_CHECKS, Case, cancelled_worth
 
 NOTHING_YET: Final = ("created", "authorising", "unknown", "requires_action", "failed")
 ENDED: Final = ("voided", "failed")
+BY_HAND: Final = ("transfer", "on_delivery")  # the flows of which no provider has books
 # These payments hold money, or may still do so.
 HOLDING: Final = (
     "created", "authorising", "unknown", "requires_action", "authorised", "capturing", "voiding",
@@ -175,15 +176,32 @@ def live_payment(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, "at most one payment that waits for another", waiting)
 
 
+def _is_due_on_delivery(case: Case) -> bool:
+    return any(payment.flow == "on_delivery" and payment.state == "authorised" for payment in case.payments)
+
+
+@ORDER_CHECKS("paid_by_hand")
+def paid_by_hand(case: Case) -> Iterator[Difference]:
+    """A bank transfer or cash has a reference of staff exactly if it is paid, and no other payment has one. The order
+    says whether cash is due on delivery."""
+    for payment in case.payments:
+        is_marked = payment.flow in BY_HAND and payment.captured > 0
+        if bool(payment.reference) != is_marked:
+            expected = "a reference" if is_marked else "no reference"
+            yield Difference(case.part("payment", payment.attempt), expected, payment.reference or "none")
+    if case.order.is_due_on_delivery != _is_due_on_delivery(case):
+        yield Difference(case.key, f"due on delivery: {_is_due_on_delivery(case)}", case.order.is_due_on_delivery)
+
+
 @ORDER_CHECKS("confirmed_paid")
 def confirmed_paid(case: Case) -> Iterator[Difference]:
     """If an order is confirmed, the price of all goods that are not cancelled is authorised or captured. If it is
-    completed, or if any goods are shipped, this price is captured."""
+    completed, or if any goods are shipped, this price is captured. Only cash on delivery is shipped before that."""
     order = case.order
     owed = order.total - sum(map(cancelled_worth, order.lines))
     if order.state in ("confirmed", "completed") and max(order.authorised, order.captured) < owed:
         yield Difference(case.key, f"{owed} authorised", max(order.authorised, order.captured))
-    is_shipped = any(line.shipped for line in order.lines)
+    is_shipped = any(line.shipped for line in order.lines) and not _is_due_on_delivery(case)
     if (order.state == "completed" or is_shipped) and order.captured < owed:
         yield Difference(case.key, f"{owed} captured", order.captured)
 
@@ -191,7 +209,8 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("ended_settled")
 def ended_settled(case: Case) -> Iterator[Difference]:
     """The shop keeps no money of a cancelled or expired order. All captured money is refunded, unless a refund failed,
-    and no payment holds money or is unfinished. A cancelled order has a pending refund only if money came back."""
+    and no payment holds money or is unfinished. A cancelled order has a pending refund only if money came back, or
+    came late."""
     order = case.order
     if order.state not in ("cancelled", "expired"):
         return
@@ -199,7 +218,9 @@ def ended_settled(case: Case) -> Iterator[Difference]:
     if order.captured != order.refunded and not failed:
         yield Difference(case.key, f"{order.captured} refunded", order.refunded)
     came_back = any(refund.state == "failed" and refund.origin != "shop" for refund in case.refunds)
-    if order.state == "cancelled" and order.refunds_pending and not came_back:
+    states = [event.type for event in case.events]
+    came_late = "order.cancelled" in states and "payment.captured" in states[states.index("order.cancelled") :]
+    if order.state == "cancelled" and order.refunds_pending and not (came_back or came_late):
         yield Difference(case.key, "no refund pending", order.refunds_pending)
     for payment in case.payments:
         if payment.state in HOLDING:

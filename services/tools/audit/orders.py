@@ -5,7 +5,7 @@ Orders and parts are read by parallel scans, in the order of their keys. So only
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import kvstore
@@ -52,18 +52,17 @@ _BATCH: Final = 64
 
 
 class OrderPass:
-    """One run over all orders of a view. `counts` is the number of records of each kind. If `for_books` is true,
-    `charged` and `refunded` name the payments and refunds that must be on the provider's books."""
+    """One run over all orders of a view. `counts` is the number of records of each kind. For each provider in
+    `with_books`, `charged` and `refunded` name the payments and refunds that must be on its books."""
 
-    def __init__(self, view: View, jobs: DurableJobs, *, for_books: bool) -> None:
+    def __init__(self, view: View, jobs: DurableJobs, with_books: Iterable[str]) -> None:
         self._view = view
         self._jobs = jobs
-        self._for_books = for_books
         self.promised = Promised()
         self.coupon_uses = CouponUses()
         self.counts = dict.fromkeys(["order", *PARTS], 0)
-        self.charged: set[str] = set()
-        self.refunded: set[str] = set()
+        self.charged: dict[str, set[str]] = {name: set() for name in with_books}
+        self.refunded: dict[str, set[str]] = {name: set() for name in self.charged}
 
     async def run(self) -> None:
         """Check all orders."""
@@ -145,9 +144,11 @@ class OrderPass:
         counts["shipment"] += len(case.shipments)
         counts["return"] += len(case.returns)
         counts["event"] += len(case.events)
-        if self._for_books:
-            order_id = case.order.id
-            self.charged.update(f"{order_id}:{one.attempt}" for one in case.payments if one.authorised)
-            self.refunded.update(
-                f"{order_id}:{one.number}" for one in case.refunds if one.state == "succeeded" and one.origin == "shop"
-            )
+        for payment in case.payments:
+            if payment.authorised and payment.provider in self.charged:
+                self.charged[payment.provider].add(f"{case.order.id}:{payment.attempt}")
+                self.refunded[payment.provider].update(
+                    f"{case.order.id}:{one.number}"
+                    for one in case.refunds
+                    if one.attempt == payment.attempt and one.state == "succeeded" and one.origin == "shop"
+                )

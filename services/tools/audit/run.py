@@ -7,6 +7,7 @@ that revision, the auditor starts again at a newer one.
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -64,17 +65,19 @@ class Report(Struct, frozen=True):
 
 async def audit(
     store: kvstore.Client,
-    books: Books | None = None,
+    books: Books | Sequence[Books] = (),
     progress: Progress | None = None,
     *,
     store_of_users: kvstore.Client | None = None,
 ) -> Report:
-    """Check the records of both services and, if `books` are given, the provider's books. `store_of_users` is only
+    """Check the records of both services and, if `books` are given, the books of providers. `store_of_users` is only
     needed if the user service has its own. Raises `CannotAudit`, `ProviderUnknown` and `KvError`."""
     begun_s = time.monotonic()
     for number in range(1, RUNS_MAX + 1):
         try:
-            report = await _run(store, store_of_users or store, books, progress)
+            report = await _run(
+                store, store_of_users or store, books if isinstance(books, Sequence) else [books], progress
+            )
         except kvstore.Refused as refusal:
             if refusal.code != "revision_compacted":
                 raise
@@ -87,7 +90,7 @@ async def audit(
 
 
 async def _run(
-    store: kvstore.Client, store_of_users: kvstore.Client, books: Books | None, progress: Progress | None
+    store: kvstore.Client, store_of_users: kvstore.Client, books: Sequence[Books], progress: Progress | None
 ) -> Report:
     findings = Findings()
     sent = await acknowledged(store_of_users)  # `between_services.py` explains the order of these three reads
@@ -99,7 +102,7 @@ async def _run(
         await view.expect(_SCANNED)
     jobs = await missing_jobs.read_jobs(view)
     await missing_jobs.check_rounds(view, jobs)
-    over_orders = OrderPass(view, jobs, for_books=books is not None)
+    over_orders = OrderPass(view, jobs, [name for one in books for name in one.method.names_on_books])
     await over_orders.run()
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
     checked["notes"] = await check_notes(view, jobs)
@@ -114,12 +117,18 @@ async def _run(
     await check_encrypted(views)
     checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
     unsettled = 0
-    if books is not None:
-        over_books = BooksPass(store, books, findings, over_orders.charged, over_orders.refunded)
+    for names, one in {one.method.names_on_books: one for one in books}.items():
+        charged = [payment for name in names for payment in over_orders.charged[name]]
+        refunded = [refund for name in names for refund in over_orders.refunded[name]]
+        over_books = BooksPass(store, one, findings, charged, refunded)
         await over_books.run()
-        checked["charges on the books"], checked["refunds on the books"] = over_books.charges, over_books.refunds
-        checked["charges of others"] = over_books.foreign
-        unsettled = over_books.unsettled
+        for what, count in (
+            ("charges on the books", over_books.charges),
+            ("refunds on the books", over_books.refunds),
+            ("charges of others", over_books.foreign),
+        ):
+            checked[what] = checked.get(what, 0) + count
+        unsettled += over_books.unsettled
     return Report(
         revision=revision,
         is_clean=findings.total == 0,
@@ -127,7 +136,7 @@ async def _run(
         checked=checked,
         counts=dict(sorted(findings.counts.items())),
         violations=findings.kept,
-        with_books=books is not None,
+        with_books=bool(books),
         books_unsettled=unsettled,
         runs=1,
         duration_s=0.0,

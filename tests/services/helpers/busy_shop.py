@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import kvstore
+from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import ChargeEntry, RefundEntry
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -34,6 +35,8 @@ class Snapshot:
 
 class FixedBooks:
     """The provider's books as they were at that time."""
+
+    method = CARD
 
     def __init__(self, charges: list[ChargeEntry], refunds: list[RefundEntry], page: int = 3) -> None:
         self._charges, self._refunds, self._page = list(charges), list(refunds), page

@@ -185,6 +185,16 @@ async def a_payment_that_another_user_may_read(it: Damaged) -> str:
     return await it.set(it.part("payment", "just paid"), user_id=9)
 
 
+@damage("paid_by_hand")
+async def a_transfer_that_nobody_has_marked_as_paid(it: Damaged) -> str:
+    return await it.set(it.part("payment", "just paid"), flow="transfer")
+
+
+@damage("paid_by_hand")
+async def an_order_that_may_be_shipped_unpaid(it: Damaged) -> str:
+    return await it.set(it.order("just paid"), is_due_on_delivery=True)
+
+
 @damage("live_payment")
 async def a_live_payment_that_the_order_does_not_name(it: Damaged) -> str:
     return await it.set(it.order("just paid"), live_payment=0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -18,8 +19,10 @@ import kvstore
 from services.orders.app import Settings
 from services.orders.job_handlers import OrderJobs
 from services.orders.order.records import decode_order, order_key
-from services.orders.payments.adapters.sandbox import CARD, SandboxProvider
-from services.orders.payments.provider import Ability, Provider
+from services.orders.payments.adapters.by_hand import BankTransfer, CashOnDelivery
+from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE, SandboxProvider
+from services.orders.payments.loading import OpenProvider
+from services.orders.payments.provider import Ability, Method, Provider
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
@@ -39,7 +42,8 @@ ADDRESS = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
 
 class PaidShop:
     """`async with PaidShop(store, tmp_path) as paid` starts it. The keyword arguments are the sandbox's settings for
-    failures. `paid.shop` is the usual `Shop`, and `paid.worker` is the worker that was started last."""
+    failures. `paid.shop` is the usual `Shop`, and `paid.worker` is the worker that was started last. With
+    `all_methods` the shop also has the sandbox's page and QR code, bank transfer, and cash on delivery."""
 
     def __init__(
         self,
@@ -51,6 +55,7 @@ class PaidShop:
         pay_within_s: float = 600.0,
         webhooks: bool = True,
         with_users: bool = False,
+        all_methods: bool = False,
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
@@ -58,6 +63,10 @@ class PaidShop:
         self._store_of_users = store_of_users
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s = 2.0
+        self._others: list[OpenProvider] = []
+        if all_methods:
+            self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
+            self._others += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]
         self._stack = AsyncExitStack()
         self._working: list[asyncio.Task[None]] = []
 
@@ -71,7 +80,7 @@ class PaidShop:
             self.psp = TestServer(await stack.enter_async_context(sandbox(options)))
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
-            settings = Settings(providers=[self.open_provider], pay_within_s=self._pay_within_s)
+            settings = Settings(providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s)
             self.shop = Shop(
                 self._store,
                 store_of_users=self._store_of_users,
@@ -97,8 +106,10 @@ class PaidShop:
     ) -> None:
         await self._stack.aclose()
 
-    def open_provider(self, session: aiohttp.ClientSession) -> Provider:
-        return SandboxProvider(session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=0.5)
+    def open_provider(self, session: aiohttp.ClientSession, method: Method = CARD) -> Provider:
+        return SandboxProvider(
+            session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=0.5, method=method
+        )
 
     def capture_separately(self) -> None:
         """From now on, the provider does not declare that it can capture at once."""
@@ -108,7 +119,7 @@ class PaidShop:
 
     def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
         store = as_program(self._store, "worker")
-        work = OrderJobs(store, self.provider)
+        work = OrderJobs(store, self.provider, *(open_other(self.session) for open_other in self._others))
         self.worker = Worker(
             store,
             queue_of(Service.ORDERS),

@@ -1,0 +1,37 @@
+"""Runs the contract tests of `services/orders/payments/contract.py` against one adapter, and prints the results."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import aiohttp
+import click
+
+from services.orders.payments.contract import CHECKS, ContractBroken, Rig
+from services.orders.payments.loading import OpenProvider
+from services.orders.payments.provider import ProviderRefused, ProviderUnknown, RequiresAction
+from services.shared.web.connections import outgoing
+
+_PATIENCE_S: Final = 600.0  # a person has to type a card
+
+
+class _WithPerson(Rig):
+    async def pay(self, action: RequiresAction) -> None:
+        click.echo(f"         pay here: {action.url or action.qr}")
+
+
+async def run_checks(open_provider: OpenProvider, **options: Any) -> bool:
+    """Run all checks, and return whether none has failed. `options` are those of `Rig`."""
+    is_kept = True
+    async with aiohttp.ClientSession(connector=outgoing()) as session:
+        rig = _WithPerson(open_provider(session), patience_s=_PATIENCE_S, **options)
+        for check in CHECKS:
+            title = check.__name__.replace("_", " ")
+            try:
+                reason = await check(rig)
+            except (ContractBroken, ProviderRefused, ProviderUnknown, ValueError) as error:
+                is_kept = False
+                click.echo(f"FAILED   {title}: {error}")
+            else:
+                click.echo(f"skipped  {title}: {reason}" if reason else f"ok       {title}")
+    return is_kept

@@ -1,0 +1,224 @@
+"""Several ways to pay in one shop: payment pages, QR codes, bank transfer, cash on delivery, and what goes wrong."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.orders import job_handlers
+from services.orders.order.order_store import OrderStore
+from services.orders.payments.adapters.sandbox import CARD
+from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
+from services.shared.store.ids import now_ms
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY
+from tests.services.helpers.shop import problem
+
+Body = dict[str, Any]
+PARCEL = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
+TOTAL = 2000
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    """A shop whose auditor must agree at the end of the test."""
+    async with PaidShop(store, tmp_path, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100, price=TOTAL // 2)
+        yield paid
+        assert not (await audit(store, paid.books)).violations
+
+
+def path(order: Body, rest: str = "") -> str:
+    return f"/v1/orders/{order['id']}{rest}"
+
+
+async def begun(paid: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
+    """Return a new order and its payment."""
+    order = await paid.placed()
+    await paid.did(paid.buyer, path(order, "/payments"), {"provider": provider})
+    return order, await paid.payment_becomes(order, state)
+
+
+async def control(paid: PaidShop, what: str) -> None:
+    url, headers = paid.psp.make_url(f"/control/{what}"), {"Authorization": f"Bearer {API_KEY}"}
+    async with paid.session.post(url, headers=headers) as answer:
+        assert answer.status == 200, await answer.text()
+
+
+async def codes_become(paid: PaidShop, order: Body, *codes: str) -> None:
+    async def are_so() -> bool:
+        return tuple((await paid.get(path(order, "/details"), paid.staff))["attention_codes"]) == codes
+
+    await until(are_so, PATIENCE_S, f"attention for {codes}", poll_s=0.02)
+
+
+async def test_an_amount_is_offered_and_taken_only_where_it_can_be_paid(paid: PaidShop) -> None:
+    async def offered(amount: int) -> list[str]:
+        return [one["provider"] for one in await paid.get(f"/v1/payment-methods?amount={amount}&currency=EUR")]
+
+    assert await offered(49) == ["sandbox", "bank_transfer", "cash_on_delivery"]
+    assert await offered(50) == ["sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery"]
+    assert "cash_on_delivery" not in await offered(50_001)
+    await paid.shop.stock(paid.staff, "pin", 5, price=49)
+    for payment, code in (
+        ({"provider": "sandbox_page"}, "amount_too_small"),
+        ({"provider": "nobody"}, "payment_method_unavailable"),
+        ({"provider": "sandbox"}, "invalid_body"),
+        ({"provider": "bank_transfer", "token": "tok_ok"}, "invalid_body"),
+    ):
+        body = {"lines": [{"sku": "pin", "quantity": 1}], "payment": payment}
+        await problem(await paid.say(paid.buyer, "/v1/orders", body), 422, code)
+    assert await paid.stock_of("pin") == (5, 0, 0)
+
+
+@pytest.mark.parametrize(("provider", "field"), [("sandbox_page", "action_url"), ("sandbox_qr", "action_qr")])
+async def test_the_customer_pays_at_the_provider(paid: PaidShop, provider: str, field: str) -> None:
+    order, payment = await begun(paid, provider)
+    (await paid.session.post(payment[field], data={"decision": "approve"})).release()
+    await paid.becomes(order, state="confirmed", captured=TOTAL)
+    assert (await paid.get(path(order, "/payments/1")))[field] is None
+
+
+async def test_money_that_arrives_after_the_order_has_expired_goes_back(paid: PaidShop) -> None:
+    order, _ = await begun(paid, "sandbox_qr")
+    await paid.end_time_to_pay(order)
+    await paid.becomes(order, state="expired")
+    await control(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
+    await paid.becomes(order, state="expired", captured=TOTAL, refunded=TOTAL)
+    await codes_become(paid, order, "late_capture")
+    assert await paid.stock_of("cup") == (100, 0, 0)
+
+
+async def test_late_money_for_an_order_that_is_paid_is_shown_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
+    order, _ = await begun(paid, "sandbox_page")
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed")
+    late = (await paid.charges())[0].id
+    await control(paid, f"charges/{late}/pay-late")
+    await codes_become(paid, order, "paid_twice")
+    assert [one.code for one in (await audit(store, paid.books)).violations] == ["charge_amounts"]
+    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "desk"}
+    url = paid.psp.make_url(f"/v1/charges/{late}/refunds")
+    (await paid.session.post(url, json={"amount": TOTAL, "currency": "EUR"}, headers=headers)).release()
+
+
+async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidShop) -> None:
+    order, payment = await begun(paid, "bank_transfer")
+    assert payment["instructions"] == "IBAN DE00 1234"
+    assert (await paid.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
+    await problem(await paid.say(paid.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
+    mark, money = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
+    await problem(await paid.say(paid.buyer, mark, money), 403, "forbidden")
+    await problem(await paid.say(paid.staff, mark, {**money, "amount": TOTAL - 1}), 409, "total_changed")
+    assert (await paid.did(paid.staff, mark, money))["reference"] == "statement 7"
+    await problem(await paid.say(paid.staff, mark, money), 409, "order_state")
+    await paid.becomes(order, state="confirmed", payment_status="paid")
+
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await codes_become(paid, order, "refund_by_hand")
+    await paid.becomes(order, state="cancelling", refunded=0)
+    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "sent on Monday"})
+    await paid.becomes(order, state="cancelled", refunded=TOTAL)
+    await codes_become(paid, order)
+
+
+async def test_a_transfer_for_a_cancelled_order_has_to_be_sent_back(paid: PaidShop) -> None:
+    order, _ = await begun(paid, "bank_transfer")
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await paid.becomes(order, state="cancelled")
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"})
+    await codes_become(paid, order, "late_capture", "refund_by_hand")
+    assert (await paid.get(path(order, "/overview")))["owed_refunds"] == [1]
+
+
+async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
+    paid: PaidShop, store: kvstore.Client
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    await problem(await paid.say(paid.staff, path(order, "/payments/1/capture"), {}), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
+    assert [one["id"] for one in (await paid.get("/v1/orders?waits_for=shipment", paid.staff))["data"]] == [order["id"]]
+    await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
+    await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await paid.becomes(order, state="confirmed", payment_status="due_on_delivery")
+    assert not (await audit(store)).violations
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"})
+    await paid.becomes(order, state="completed", payment_status="paid")
+
+
+async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_charged(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    order = await paid.placed()
+    await paid.paid(order)
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "a mistake"})
+    paid.start_patient_worker()
+    await paid.becomes(order, state="cancelled", captured=0)
+    late = Authorise(key=f"{order['id']}:1:authorise", amount=TOTAL, currency="EUR", token="tok_ok", reference="late")
+    with pytest.raises(ProviderRefused):  # the copy of a worker that had stalled
+        await paid.books.authorise(late)
+    assert not await paid.charges()
+
+
+@pytest.mark.parametrize("operation", ["authorise", "capture", "void", "refund"])
+async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_later(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
+) -> None:
+    """The store has no sign that the request was sent, and the provider has forgotten its key."""
+    order, provider = await paid.placed(), paid.books
+    if operation != "authorise":
+        await paid.paid(order, capture="automatic" if operation == "refund" else "manual")
+        await paid.becomes(order, state="confirmed")
+    await paid.stop_workers()
+    rest, body = {
+        "authorise": ("/payments", {"token": "tok_ok"}),
+        "capture": ("/payments/1/capture", {"amount": 300}),
+        "void": ("/cancel", {"reason": "x"}),
+        "refund": ("/refunds", {"amount": 300, "reason": "x"}),
+    }[operation]
+    await paid.did(paid.staff, path(order, rest), body)
+    found = await OrderStore(store).read(order["id"])
+    assert found is not None
+    key, charge = f"{order['id']}:1:{operation}", found.payments[1].charge
+    request = {
+        "authorise": Authorise(key=key, amount=TOTAL, currency="EUR", token="tok_ok", reference="x", capture=True),
+        "capture": Capture(key=key, amount=300, currency="EUR", charge=charge),
+        "void": Void(key=key, charge=charge),
+        "refund": Refund(key=key, amount=300, currency="EUR", charge=charge),
+    }[operation]
+    await getattr(provider, operation)(request)
+    before = await paid.charges()
+    await control(paid, "forget-keys")
+    monkeypatch.setattr(job_handlers, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
+    monkeypatch.setattr(provider, operation, None)  # a second request would park the job
+    paid.start_patient_worker()
+    await paid.becomes(
+        order,
+        captured=before[0].captured,
+        refunded=before[0].refunded,
+        state="cancelled" if operation == "void" else "confirmed",
+    )
+    assert await paid.charges() == before
+
+
+async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_key(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    async with PaidShop(store, tmp_path, webhooks=False) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10, price=TOTAL // 2)
+        order = await paid.placed()
+        await paid.paid(order)
+        await paid.becomes(order, state="confirmed")
+        await paid.did(paid.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
+        await paid.becomes(order, refunded=300)
+        await paid.stop_workers()
+        await control(paid, "forget-keys")
+        charge = (await paid.charges())[0].id
+        await paid.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
+        assert "charge_twice" in {one.code for one in (await audit(store, paid.books)).violations}
