@@ -27,6 +27,11 @@ def nodes_of(service: Service) -> tuple[str, ...]:
     return tuple(f"n{number} of {service}" for number in (1, 2, 3))
 
 
+_PROVIDERS = [
+    f"--provider={name}" for name in ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery")
+]
+
+
 class Shop:
     """`async with Shop.open(path, …) as shop` starts the processes. `clusters` has the cluster of each service.
     `services` maps the names that `kills.py` uses to the processes."""
@@ -64,7 +69,7 @@ class Shop:
                 f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
                 port=users_port,
             )  # fmt: skip
-            of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}")
+            of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}", *_PROVIDERS)
             options = (f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited)
             services: dict[str, Process] = {
                 "psp": psp,

@@ -44,6 +44,7 @@ POLL_MAX_S: Final = 2.0
 _WAIT_S: Final = 2  # for the result of a payment, in one request
 _ACTION_TIMEOUT_S: Final = 5.0
 _ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
+_WITHOUT_CARD: Final = ("redirect", "qr", "transfer", "on_delivery")
 WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
 
 
@@ -86,6 +87,7 @@ class Customer:
         self._chance = chance
         self._address = chance.choice(ADDRESSES)
         self._coupon = {"coupon": chance.choice(COUPONS)} if self._happens(0.4) else {}
+        self._providers: list[str] = []  # the ways to pay without a card that this customer would use
 
     async def visit(self) -> None:
         """Make the visit, and count its outcome. Raises nothing."""
@@ -136,6 +138,9 @@ class Customer:
         for template, parts, query in chance.sample(looks, chance.randint(1, 3)):
             await account.ask("GET", template, *parts, query=query)
             await self._think()
+        if self._happens(0.25):
+            offered = (await account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+            self._providers = [one["provider"] for one in offered if one["flow"] in _WITHOUT_CARD]
 
     def _wanted(self) -> dict[str, int]:
         skus = self._chance.sample(self._habits.skus, min(len(self._habits.skus), self._chance.choice((1, 1, 2, 3))))
@@ -212,6 +217,8 @@ class Customer:
 
     def _payment(self, number: int) -> dict[str, Any]:
         """Return the body of a customer's payment. The first one has the number 0."""
+        if self._providers and number == 0:
+            return {"provider": self._chance.choice(self._providers)}
         tokens: Sequence[str] = GOOD
         if number == 0 or self._happens(0.3):
             (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])
@@ -239,12 +246,14 @@ class Customer:
         for number in range(PAYMENTS_MAX):
             attempt, is_manual = 1, False
             if number or not has_begun:
-                is_manual = self._happens(0.25)
+                is_manual = self._happens(0.25) and not self._providers
                 attempt = await self._begin_payment(note, number, is_manual)
             if self._happens(0.05):  # the customer does not wait, and tries another card
                 continue
             payment = await self._until_paid(note, attempt, is_manual)
-            if payment["state"] == "requires_action":
+            if payment["state"] == "requires_action" and payment["flow"] == "transfer":
+                payment = await self._transfer(note, payment)
+            elif payment["state"] == "requires_action":
                 payment = await self._at_the_bank(note, payment, is_manual)
             if payment["state"] in ("captured", "partially_captured", "authorised"):
                 return
@@ -253,6 +262,13 @@ class Customer:
             if self._happens(0.2):
                 break
         raise Left("payment_failed")
+
+    async def _transfer(self, note: OrderNote, payment: Any) -> Any:
+        """Transfer the money, which staff see at once. Returns the payment after that."""
+        if self._happens(0.15):  # the customer would rather use a card
+            return payment
+        path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": payment["amount"], "reference": "statement 1"}
+        return (await self._command(path, note.id, payment["attempt"], body=body, by=self._staff))[0]
 
     async def _at_the_bank(self, note: OrderNote, payment: Any, is_manual: bool) -> Any:
         """Approve or refuse the payment at the page of the bank. Returns the payment after that. Raises `Left`."""
@@ -263,7 +279,7 @@ class Customer:
         decision = "refuse" if self._happens(0.2) else "approve"
         try:
             async with self._session.post(
-                payment["action_url"], data={"decision": decision}, allow_redirects=False,
+                payment["action_url"] or payment["action_qr"], data={"decision": decision}, allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(_ACTION_TIMEOUT_S),
             ) as answer:  # fmt: skip
                 self._tally.outcomes[f"(bank {decision}: {answer.status})"] += 1
@@ -285,7 +301,7 @@ class Customer:
             known = note.known()
             payment = (await self._account.ask("GET", "/v1/orders/{}/payments/{}", note.id, attempt, query=query)).body
             self._ledger.saw(note, known, ("payment", attempt), payment["state"])
-            if payment["state"] in wanted:
+            if payment["state"] in wanted or (payment["state"], payment["flow"]) == ("authorised", "on_delivery"):
                 return payment
             if streams:
                 await self._next_event(note, deadline)

@@ -19,7 +19,17 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT, OrderEvent, RefundEvent, StateMachine
+from services.contracts.states import (
+    ORDER,
+    PAYMENT,
+    REFUND,
+    RETURN,
+    SHIPMENT,
+    OrderEvent,
+    PaymentEvent,
+    RefundEvent,
+    StateMachine,
+)
 from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.tally import Tally
 
@@ -51,7 +61,7 @@ def _reachable(machine: StateMachine[Any, Any], without: StrEnum | None = None) 
 
 _REACHABLE: Final = {
     "order": _reachable(ORDER, without=OrderEvent.LOSE_PAYMENT),
-    "payment": _reachable(PAYMENT),
+    "payment": _reachable(PAYMENT, without=PaymentEvent.ARRIVE_LATE),
     "refund": _reachable(REFUND, without=RefundEvent.REVERSE),
     "shipment": _reachable(SHIPMENT),
     "return": _reachable(RETURN),

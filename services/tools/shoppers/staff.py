@@ -179,6 +179,8 @@ class Staff:
         paid = order["payment_status"]
         if paid in ("authorised", "partially_paid"):
             await self._capture(order["id"])
+        elif paid == "due_on_delivery" and order["fulfilment_status"] == "delivered":
+            await self._take_cash(order["id"])
         elif paid == "none":
             return
         elif order["fulfilment_status"] in ("none", "partial"):
@@ -193,6 +195,17 @@ class Staff:
             rest = payment["authorised"] - payment["captured"]
             body = {"amount": self._chance.randint(1, rest)} if rest and self._happens(0.3) else {}
             await self._change("payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"], body=body)
+
+    async def _take_cash(self, order_id: int) -> None:
+        for action in await self._actions(order_id, "mark_paid"):
+            path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": action["amount"], "reference": "receipt 1"}
+            await self._change(
+                "payment", path, order_id, action["number"], body=body, allowed=(*_OVERTAKEN, "total_changed")
+            )
+
+    async def _actions(self, order_id: int, name: str) -> list[Any]:
+        overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order_id)).body
+        return [action for action in overview["actions"] if action["name"] == name]
 
     async def _ship(self, order: Any) -> None:
         lines = []
@@ -250,7 +263,11 @@ class Staff:
             await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
 
     async def _attend(self, order: Any) -> None:
-        await self._account.ask("GET", "/v1/orders/{}/details", order["id"])
+        details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
+        if "refund_by_hand" in details["attention_codes"]:
+            for action in await self._actions(order["id"], "settle_outside"):
+                path = "/v1/orders/{}/refunds/{}/settle-outside"
+                await self._change("refund", path, order["id"], action["number"], body={"note": "by transfer"})
         await self._do("/v1/orders/{}/attended", order["id"], allowed=())
 
     async def _retry_parked(self) -> None:

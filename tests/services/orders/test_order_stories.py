@@ -209,7 +209,7 @@ async def test_refunds(story: OrderStory) -> None:
     await do(refund, TOTAL + 1, "sorry")
     await do(refund, TOTAL - 1, "late", is_goodwill=True)
     await work(PENDING, job="refund 7-1")
-    await work(PENDING, SILENCE, job="refund 7-1")
+    await work(SILENCE, job="refund 7-1", once=True)
     await work(SILENCE, job="refund 7-1")
     await work(PENDING, DECLINED, job="refund 7-1")
     await do(cancel, "too late")
