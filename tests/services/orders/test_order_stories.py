@@ -211,10 +211,10 @@ async def test_refunds(story: OrderStory) -> None:
     await work(PENDING, job="refund 7-1")
     await work(SILENCE, job="refund 7-1", once=True)
     await work(SILENCE, job="refund 7-1")
-    await work(PENDING, DECLINED, job="refund 7-1")
+    await work(DECLINED, job="refund 7-1", once=True)
     await do(cancel, "too late")
     await do(settle_outside, 1, "cash")
-    await work(REFUSED, job="refund 7-2")
+    await work(REFUSED, None, job="refund 7-2")
     await do(settle_outside, 2, "cash")
 
     await story.begin("After a full refund, only the sample is shipped", "captured")
