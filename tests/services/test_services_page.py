@@ -22,7 +22,7 @@ from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.orders import job_handlers
 from services.orders.order.draft import ATTENTION_CODES_MAX
 from services.orders.payments import reconciliation_rules
-from services.orders.payments.loading import load_provider
+from services.orders.payments.loading import load_providers
 from services.orders.payments.provider import Provider
 from services.shared.web.app import operators_app
 from services.shared.web.tokens import Role
@@ -194,7 +194,7 @@ async def test_the_example_of_a_provider_takes_money(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _plug_in("shop_payments", tmp_path, monkeypatch)
-    open_provider = load_provider("shop_payments:open_provider", "")
+    (open_provider,) = load_providers(["shop_payments:open_provider"], "")
     secrets = tmp_path / "payments.json"
     monkeypatch.setenv("SHOP_PAYMENTS", str(secrets))
 

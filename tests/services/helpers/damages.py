@@ -187,7 +187,7 @@ async def a_payment_that_another_user_may_read(it: Damaged) -> str:
 
 @damage("paid_by_hand")
 async def a_transfer_that_nobody_has_marked_as_paid(it: Damaged) -> str:
-    return await it.set(it.part("payment", "just paid"), flow="transfer")
+    return await it.set(it.part("payment", "returned"), flow="transfer")
 
 
 @damage("paid_by_hand")

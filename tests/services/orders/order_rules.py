@@ -38,6 +38,7 @@ from services.orders.order.records import EventRecord, Order, OrderLine, Payment
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import RequiresAction
+from services.orders.prices.calculation import Item, calculate
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -132,7 +133,8 @@ class OrderRules(RuleBasedStateMachine):
             (OrderState.PENDING_PAYMENT, StockHeld.RESERVED) if total else (OrderState.CONFIRMED, StockHeld.ALLOCATED)
         )
         order = Order(
-            ORDER_ID, number_of(ORDER_ID), 7, state, "EUR", lines, total, 1, EXPIRES_MS, 1, held, events=1
+            ORDER_ID, number_of(ORDER_ID), 7, state, "EUR", lines, total, 1, EXPIRES_MS, 1, held, events=1,
+            quote=calculate([Item(line.unit_price, line.quantity, 0) for line in lines]).quote,
         )  # fmt: skip
         writes: list[kvstore.Operation] = [
             kvstore.Put(b"orders/order/12", encode(order)),

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import io
+from contextlib import AsyncExitStack
 from datetime import timedelta
+from pathlib import Path
 
 import aiohttp
 import pytest
 
+import kvstore
 from services.pages.staff import audit, overview
 from services.shared.store.owners import Service
 from services.shared.web import audit_api
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.seed.drawings import picture_for
+from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
@@ -184,3 +188,20 @@ async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkey
     assert "→ 1" in (await admin.open("/staff/audit?about=products/cup")).text("#entries")
     assert "adjust_stock" not in await actions("of=users")
     assert "The search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
+
+
+async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid, AsyncExitStack() as stack:
+        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
+        pages = Pages(store, paid, stack)
+        await pages.serve()
+        order, staff = await paid.placed(), await pages.staff()
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+        await staff.open(f"/staff/orders/{order['id']}")
+        await staff.waits_for("The bank transfer has not arrived yet", "#waits")
+        await staff.submit("mark-paid-1", {"reference": "statement 7"})
+        assert "statement 7" in staff.text("#payment-1")
+        await staff.submit("cancel", {"reason": "sold out"})
+        await staff.waits_for("The shop has to send €25.00 back", "#waits")
+        await staff.submit("settle-1", {"note": "sent on Monday"})
+        await paid.becomes(order, state="cancelled", refunded=2500)

@@ -13,7 +13,8 @@ import kvstore
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments import api, results
-from services.orders.payments.provider import Authorise, Capture, Refund
+from services.orders.payments.adapters.sandbox import CARD, SandboxProvider
+from services.orders.payments.provider import Ability, Authorise, Capture, Refund
 from services.shared.events.signatures import sign
 from services.shared.store.ids import now_ms
 from services.shared.web.in_flight import STATE
@@ -118,8 +119,11 @@ async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid
 
 
 async def test_a_request_that_arrives_after_the_cancellation_takes_nothing(paid: PaidShop) -> None:
-    """A stalled worker has the job, and its request reaches the provider when all is over."""
+    """A stalled worker has the job, and its request reaches the provider when all is over. This provider cannot
+    void a payment that it has not seen."""
     await paid.stop_workers()
+    assert isinstance(paid.provider, SandboxProvider)
+    paid.provider.method = msgspec.structs.replace(CARD, abilities=CARD.abilities - {Ability.VOID_UNSEEN})
     order = await paid.did(paid.buyer, "/v1/orders", sale())
     cancelled = await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     assert cancelled["state"] == "cancelling"
