@@ -147,7 +147,7 @@ class StaffOrderBody(Struct, frozen=True):
 
 
 class PaymentFlow(StrEnum):
-    """What a customer does to pay.
+    """The way in which a customer pays.
 
     - `token`: types a card into the shop's page. The browser gets a token for it from the provider.
     - `redirect`: opens the payment's `action_url`, and pays on the provider's page.
