@@ -12,7 +12,6 @@ SECRETS: Final = {
     "KVSTORE_CLUSTER_FILE": "none",  # each test has another cluster, and all have the same working directory
     "SANDBOX_PSP_API_KEY": "sk_tests",
     "SANDBOX_PSP_WEBHOOK_SECRETS": "the-webhook-secret-of-the-tests",
-    "BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234",
     "SEED_PASSWORD": "walk-the-shop-42",
     "SHOPPERS_PASSWORD": "shoppers buy things",
 }

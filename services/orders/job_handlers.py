@@ -322,8 +322,7 @@ class OrderJobs:
                 case ProviderRefused():
                     payment_rules.refund_failed(draft, number, PROVIDER_REFUSED)
                 case _ if payment.flow.is_by_hand:
-                    if payment_rules.waits_for_staff(draft, draft.refunds[number]):
-                        draft.want_attention(payment_rules.REFUND_BY_HAND)
+                    payment_rules.leave_to_staff(draft, number)
                 case _:
                     raise Again(PROVIDER_PENDING)
 

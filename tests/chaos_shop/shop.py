@@ -79,6 +79,8 @@ class Shop:
                 "worker 1": WorkerProcess(*of_orders, name="worker-1"),
                 "worker 2": WorkerProcess(*of_orders, name="worker-2"),
             }
+            for process in services.values():
+                process.environment = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234"}
             await together(*map(stack.enter_async_context, services.values()))
             yield cls(clusters, services)
 

@@ -160,7 +160,7 @@ class OrderPlacement:
         self._pay_within_ms = pay_within_ms
         self._limits = limits
         self._methods = methods
-        self._unpaid = UnpaidLimits(store, catalogue, limits)
+        self._unpaid = UnpaidLimits(store, catalogue, limits, methods)
         self._ids = Ids()
 
     async def place(self, command: IdempotentRequest, buyer: Asker, given: OrderInput) -> Answer:

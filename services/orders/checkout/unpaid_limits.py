@@ -9,11 +9,11 @@ succeeds only if at least `stock_margin` pieces stay on hand, and at most `stock
 half of the sum of both numbers, as this process saw them last. It is 0 if the numbers are not known, or if the product
 is scarce.
 
-**Scarce.** Otherwise the customer's orders of the last day are read. (If customers have longer than a day to pay, it is
-that time.) The unpaid ones among them may hold `unpaid_pieces` of the product, and there may be `unpaid_orders` of
-them. Orders that expired or were cancelled without a payment also count, and so does cash on delivery. So
-nobody can reserve the goods again and again. The transaction compares the number of the customer's orders, so two
-orders at the same time cannot pass together.
+**Scarce.** Otherwise the customer's orders of the last day are read. (If customers have longer than a day to pay, as by
+bank transfer, it is that time.) The unpaid ones among them may hold `unpaid_pieces` of the product, and there may be
+`unpaid_orders` of them. Orders that expired or were cancelled without a payment also count, and so does cash on
+delivery. So nobody can reserve the goods again and again. The transaction compares the number of the customer's orders,
+so two orders at the same time cannot pass together.
 
 **A first order.** In a sale most customers order only once. So the first small order of a customer is placed without
 reading others: its transaction compares that there are none. That takes only one round trip.
@@ -36,6 +36,7 @@ from services.contracts.states import ENDED_EARLY, OrderState
 from services.orders.catalogue.catalogue import Catalogue, StoredProduct
 from services.orders.catalogue.limits import Limits
 from services.orders.order.records import Order, OrderLine, StockHeld, decode_order, inverted, order_key, user_orders_of
+from services.orders.payments.methods import PaymentMethods
 from services.shared.problems import Problem
 from services.shared.store.records import read_values
 
@@ -57,7 +58,8 @@ class _ScarceLine(NamedTuple):
 class UnpaidLimits:
     """Checks the limits for unpaid orders. One per process."""
 
-    def __init__(self, store: kvstore.Client, catalogue: Catalogue, limits: Limits) -> None:
+    def __init__(self, store: kvstore.Client, catalogue: Catalogue, limits: Limits, methods: PaymentMethods) -> None:
+        self._methods = methods
         self._store = store
         self._catalogue = catalogue
         self._limits = limits
@@ -77,7 +79,7 @@ class UnpaidLimits:
             ):
                 return []
         self._known[order.user_id] = None
-        own, end = _recent(order)
+        own, end = _recent(order, self._methods.longest_pay_within_ms)
         return [kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)]
 
     def learn(self, products: Sequence[StoredProduct], results: Sequence[kvstore.OperationResult]) -> None:
@@ -95,7 +97,7 @@ class UnpaidLimits:
     ) -> tuple[list[StoredProduct], list[kvstore.Compare]]:
         """Check an order of products that may be scarce. Return the products with their present `stock_margin`, and
         comparisons for the order's transaction. Raises `Problem` `unpaid_limit`."""
-        own, end = _recent(order)
+        own, end = _recent(order, self._methods.longest_pay_within_ms)
         unknown = [at for at, stored in enumerate(products) if not stored.stock_margin]
         keys = [key for at in unknown for key in (products[at].on_hand_key, products[at].reserved_key)]
         result = await self._store.txn(
@@ -117,13 +119,13 @@ class UnpaidLimits:
                 scarce.append(_ScarceLine(line, customer_limit, max(0, (on_hand - reserved) // 2)))
         if not scarce:
             return looked_at, []
-        await self._check(scarce, [int(record.key.rpartition(b"/")[2]) for record in recent.records])
+        await self._check(order, scarce, [int(record.key.rpartition(b"/")[2]) for record in recent.records])
         if recent.more:
             end = recent.records[-1].key + b"\0"
         count = len(recent.records)
         return looked_at, [kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, count, end)]
 
-    async def _check(self, scarce: list[_ScarceLine], recent: list[int]) -> None:
+    async def _check(self, new: Order, scarce: list[_ScarceLine], recent: list[int]) -> None:
         """Check the limits. `recent` are the ids of the customer's recent orders. Raises `Problem` `unpaid_limit`."""
         orders = await read_values(self._store, map(order_key, recent), decode_order)
         unpaid = [
@@ -131,6 +133,9 @@ class UnpaidLimits:
             for one in orders
             if not one.captured and (one.state in _NOT_PAID or one.is_due_on_delivery or not one.total)
         ]
+        # An order that has ended counts for a day or the usual time to pay, also if a transfer may take longer.
+        since_ms = new.created_ms - max(_DAY_MS, new.expires_ms - new.created_ms)
+        unpaid = [one for one in unpaid if one.created_ms >= since_ms or one.stock is not StockHeld.NONE]
         count = sum(one.total > 0 for one in unpaid)
         if count >= self._limits.unpaid_orders:
             detail = f"You have {count} recent unpaid orders, and {scarce[0].line.sku} is scarce"
@@ -148,8 +153,8 @@ class UnpaidLimits:
                 raise Problem("unpaid_limit", f"{detail}: {f'order at most {left}' if left else 'pay for those first'}")
 
 
-def _recent(order: Order) -> tuple[bytes, bytes]:
+def _recent(order: Order, pay_within_ms: int) -> tuple[bytes, bytes]:
     """Return the range of the customer's recent orders in the index: its start and its end."""
     own = user_orders_of(order.user_id)
-    since_ms = order.created_ms - max(_DAY_MS, order.expires_ms - order.created_ms)
+    since_ms = order.created_ms - max(_DAY_MS, order.expires_ms - order.created_ms, pay_within_ms)
     return own, own + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond

@@ -20,11 +20,13 @@ class PaymentMethods:
     def __init__(self, to_open: Sequence[OpenProvider]) -> None:
         self._to_open = to_open
         self.providers: dict[str, Provider] = {}
+        self.longest_pay_within_ms = 0
 
     async def running(self, _: web.Application) -> AsyncIterator[None]:
         """Open the providers with an HTTP client, and close the client at the end. For aiohttp's `cleanup_ctx`."""
         async with aiohttp.ClientSession(connector=outgoing(), cookie_jar=aiohttp.DummyCookieJar()) as session:
             self.providers = by_name(open_provider(session) for open_provider in self._to_open)
+            self.longest_pay_within_ms = max((one.method.pay_within_ms for one in self.providers.values()), default=0)
             yield
 
     def offered(self, amount: int, currency: str) -> list[PaymentMethodBody]:

@@ -340,6 +340,12 @@ def waits_for_staff(draft: Draft, refund: Refund) -> bool:
     return refund.state is RefundState.PENDING and draft.payments[refund.attempt].flow.is_by_hand
 
 
+def leave_to_staff(draft: Draft, number: int) -> None:
+    """Ask staff to send the money of a refund, unless they have done that already."""
+    if waits_for_staff(draft, draft.find(Refund, number)):
+        draft.want_attention(REFUND_BY_HAND)
+
+
 def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     """Staff gave the money of a refund back by other means: by transfer, or in cash. The refund has failed, or belongs
     to a payment that staff marked as paid. Raises `Problem`: `not_found`, `order_state`."""

@@ -10,6 +10,8 @@ import pytest
 
 import kvstore
 from services.orders import job_handlers
+from services.orders.catalogue.limits import Limits
+from services.orders.checkout import placement
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
@@ -222,3 +224,15 @@ async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_k
         charge = (await paid.charges())[0].id
         await paid.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
         assert "charge_twice" in {one.code for one in (await audit(store, paid.books)).violations}
+
+
+async def test_a_transfer_counts_as_an_unpaid_order_as_long_as_it_holds_goods(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pieces = Limits().unpaid_pieces
+    await paid.shop.stock(paid.staff, "vase", 2 * pieces, price=1000)
+    order = await paid.placed({"vase": pieces})
+    await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid.payment_becomes(order, "requires_action")
+    monkeypatch.setattr(placement, "now_ms", lambda: now_ms() + 3 * 24 * 3_600_000)
+    await problem(await paid.shop.order(paid.buyer, {"vase": pieces}), 409, "unpaid_limit")
