@@ -47,7 +47,7 @@ async def save_settings(visit: Visit) -> None:
     await _change(visit, lambda tables: tables.update(settings))
 
 
-async def set_row(table: str, read: Callable[[Visit], Json] | None, visit: Visit) -> None:
+async def set_row(table: str, read: Callable[[Visit], Json] | None, visit: Visit) -> str:
     """Replace the row that the form names, or add one after the last. Without `read`, remove the row."""
     place, rows = visit.number("row"), [] if read is None else [read(visit)]
 
@@ -57,6 +57,7 @@ async def set_row(table: str, read: Callable[[Visit], Json] | None, visit: Visit
         tables[table][place : place + 1] = rows
 
     await _change(visit, change)
+    return "/staff/prices"
 
 
 def _tax_rate(visit: Visit) -> Json:

@@ -117,7 +117,8 @@ def find(customer: Person, words: str, pieces: int) -> None:
 def fill_in_checkout(customer: Person, card: str) -> None:
     customer.press("Go to checkout")
     if not customer.page.locator("[name=address]").count():
-        customer.type({"Full name": "Ada", "Street": "12 Bell Yard", "Postal code": "WC2A 2JR", "City": "London"})
+        customer.type({"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"})
+        customer.page.get_by_label("Country").select_option("DE")
     customer.choose_card(card)
 
 
@@ -213,7 +214,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
         "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
-        "staff-prices": "/staff/prices", "staff-coupons": "/staff/coupons", "staff-coupon": "/staff/coupons/FIVE",
+        "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
+        "staff-coupon": "/staff/coupons/FIVE",
         "demo": "/demo",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip

@@ -27,7 +27,8 @@ MARK_CONTROLS = """() => {
   document.addEventListener("focusin", ({ target }) => {
     if (getComputedStyle(target).outlineStyle !== "none") window.unreached.delete(target);
   });
-  return controls.length + 3 * document.querySelectorAll("[type=date]").length;
+  const count = (type) => document.querySelectorAll(`[type=${type}]`).length;  // each part of a date is a stop
+  return controls.length + 3 * count("date") + 6 * count("datetime-local");
 }"""
 
 

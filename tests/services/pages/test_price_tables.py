@@ -21,10 +21,10 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     assert "the same start already" in staff.text("#add-tax")
     await staff.submit("add-tax", {"starts_at": "2999-01-01T00:00"})
     await staff.submit("add-shipping", {"price": "9"})
-    outdated = staff.fields("remove-tax-0")
-    await staff.submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
+    outdated = (await staff.open("?change=tax-0")).fields("remove-tax-0")
+    await (await staff.open("?change=shipping-0")).submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
     assert (await staff.request("POST", staff.url, data=outdated)).status == 412
-    await staff.submit("remove-tax-1")
+    await (await staff.open("?change=tax-1")).submit("remove-tax-1")
     assert "5.5 % · standard · Germany, France" in staff.text("#tax-rates")
     assert "charges no tax" not in staff.text()
     assert await total() == 2110  # (12.50 + 7.50) × 1.055
