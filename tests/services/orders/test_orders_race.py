@@ -211,7 +211,7 @@ async def _race(store: kvstore.Client, paid: PaidShop, crowd: Crowd) -> None:
     acting = asyncio.gather(*(crowd.act() for _ in range(ACTORS)))
     looks = 0
     while not acting.done():
-        meanwhile = await audit(store, paid.books if looks % 2 else None)
+        meanwhile = await audit(store, paid.books if looks % 2 else ())
         assert meanwhile.is_clean, told(meanwhile)
         looks += 1
         await asyncio.wait((acting,), timeout=0.5)
