@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.contracts.prices import STANDARD_CLASS
 from services.shared.store.ids import Timestamp
 
 ONE_SKU: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"  # a regular expression
@@ -16,7 +15,7 @@ PICTURE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo f
 
 class ProductBody(Struct, frozen=True, omit_defaults=True):
     """A product. If there is no `customer_limit`, the general limits of the shop apply. If the product has a picture,
-    `picture` is a short hash of it. If there is no `tax_class`, it is `standard`. `weight_g` is in grams."""
+    `picture` is a short hash of it. `weight_g` is in grams."""
 
     sku: str
     name: str
@@ -24,12 +23,12 @@ class ProductBody(Struct, frozen=True, omit_defaults=True):
     currency: str
     description: str
     category: str
+    tax_class: str
     is_active: bool
     created_at: Timestamp
     updated_at: Timestamp
     customer_limit: int = 0
     picture: str = ""
-    tax_class: str = STANDARD_CLASS
     weight_g: int = 0
 
 

@@ -824,9 +824,9 @@ async def an_admin_without_any_entry(it: Damaged) -> str:
 
 @damage("forged_role")
 async def a_customer_with_a_token_of_staff(it: Damaged) -> str:
-    await _account(it, 7, "customer")
+    await _account(it, LARGEST, "customer")  # a small id may be that of the shop's own staff
     key = "orders/audit/entry/0000000000000001/a"
-    await it.put(key, {**await it.read((await it.keys("orders/audit/entry/"))[0]), "actor": 7, "origin_hash": ""})
+    await it.put(key, {**await it.read((await it.keys("orders/audit/entry/"))[0]), "actor": LARGEST, "origin_hash": ""})
     return key
 
 

@@ -51,7 +51,7 @@ async def test_put_and_read_a_product(shop: Shop) -> None:
     assert answer.headers["Location"] == "/v1/products/cup-1"
     product = await answer.json()
     assert product == {
-        "sku": "cup-1", **body, "description": "", "category": "", "is_active": True,
+        "sku": "cup-1", **body, "description": "", "category": "", "is_active": True, "tax_class": "standard",
         "created_at": product["created_at"], "updated_at": product["created_at"],
     }  # fmt: skip
     tag = answer.headers["ETag"]
