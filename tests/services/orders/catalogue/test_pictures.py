@@ -195,7 +195,7 @@ async def test_a_picture_is_set_served_and_removed(shop: Shop, staff: Person) ->
         ("put_picture", "", red), ("put_picture", red, blue), ("delete_picture", blue, ""), ("delete_picture", "", ""),
     }  # fmt: skip
     assert {(one.actor, one.target) for one in entries} == {(staff.id, "products/cup")}
-    assert (await audit(shop.store, None)).is_clean
+    assert (await audit(shop.store)).is_clean
 
 
 async def test_a_product_keeps_its_picture_and_hides_it_while_archived(shop: Shop, staff: Person) -> None:
