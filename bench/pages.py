@@ -80,11 +80,12 @@ async def _buy(session: aiohttp.ClientSession) -> str:
             return answer.url.path
 
     email = f"bench-{secrets.token_hex(4)}@example.com"
-    await submit("/register", name="Bench", age="30", email=email, password=secrets.token_urlsafe())
+    await submit("/register", name="Bench", email=email, password=secrets.token_urlsafe())
     tiles = (await read("/")).split('<li><a href="')[1:]
     for tile in [tile for tile in tiles if "Sold out" not in tile][:_LINES]:
         await submit(tile.partition('"')[0], quantity="1")
-    path = await submit("/checkout", name="Bench", line1="1 Street", city="Town", country="DE", card="tok_ok")
+    address = {"name": "Bench", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
+    path = await submit("/checkout", way="sandbox:tok_ok", **address)
     if not path.startswith("/orders/"):
         raise BenchError("the checkout made no order: does the shop have products?")
     return path

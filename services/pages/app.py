@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import aiohttp
@@ -13,7 +14,7 @@ from services.pages.cookie import HEADER_BYTES_MAX
 from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
-from services.pages.shop import account, cart, orders, products, second_factor, sign_in
+from services.pages.shop import account, cart, checkout, orders, products, second_factor, sign_in, terms
 from services.pages.staff import audit, customers, overview, prices
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
@@ -30,6 +31,8 @@ _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it withou
 _PARTS = (
     products,
     cart,
+    checkout,
+    terms,
     orders,
     sign_in,
     account,
@@ -44,7 +47,15 @@ _PARTS = (
 
 
 def checked_site(
-    users_url: str, orders_url: str, name: str, public_url: str, time_zone: str, console_url: str, *, is_demo: bool
+    users_url: str,
+    orders_url: str,
+    name: str,
+    public_url: str,
+    time_zone: str,
+    console_url: str,
+    *,
+    is_demo: bool,
+    texts: Path | None = None,
 ) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
@@ -64,6 +75,7 @@ def checked_site(
         zone=zone,
         console_url=console_url,
         is_demo=is_demo,
+        texts=terms.read_texts(texts) if texts is not None else {},
     )
 
 

@@ -113,10 +113,10 @@ class Service:
         """Return the body of the answer. Parameters that are empty or None are not sent."""
         return (await self.send("GET", path, parameters=parameters)).decoded(kind)
 
-    async def find(self, path: str, kind: type[T]) -> T | None:
+    async def find(self, path: str, kind: type[T], **parameters: str) -> T | None:
         """Return the body of the answer, or None if there is no such thing."""
         try:
-            return await self.get(path, kind)
+            return await self.get(path, kind, **parameters)
         except Refusal as refusal:
             if refusal.code != "not_found":
                 raise

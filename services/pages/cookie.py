@@ -65,6 +65,8 @@ class Memory(Struct):
     - `cart_pieces`: the number beside the link to the cart, as it was when the cart was last read.
     - `language`: empty, unless the visitor has chosen one.
     - `notice`: a sentence for the next page, which says what a form has done.
+    - `country`, `coupon`: the cart is priced with these. They are empty until the visitor chooses them.
+    - `last_order`: the id of the order that this browser has placed last, until it is seen paid or ended. Or 0.
     """
 
     form_token: str = field(default_factory=_new_form_token)
@@ -73,6 +75,9 @@ class Memory(Struct):
     cart_pieces: int = 0
     language: str = ""
     notice: str = ""
+    country: str = ""
+    coupon: str = ""
+    last_order: int = 0
 
 
 class Cookies:

@@ -11,8 +11,16 @@ from collections.abc import AsyncGenerator
 import msgspec
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.orders import ActionBody, EventBody, OrderAction, OverviewBody, PaymentBody, StaffOrderBody
-from services.contracts.states import AT_THE_PROVIDER, OrderState
+from services.contracts.orders import (
+    ActionBody,
+    EventBody,
+    OrderAction,
+    OverviewBody,
+    PaymentBody,
+    PaymentFlow,
+    StaffOrderBody,
+)
+from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
 from services.pages.visit import Visit
 from services.pages.wording import N_
 from services.shared.web.paging import Page
@@ -45,6 +53,12 @@ class OrderView(OverviewBody, frozen=True):
     def is_paying(self) -> bool:
         """Whether the provider works on a payment. A payment that waits for the customer does not count."""
         return self.payment is not None and self.payment.state in AT_THE_PROVIDER
+
+    @property
+    def waiting_flow(self) -> PaymentFlow | None:
+        """The flow of the payment that waits for the customer, or None."""
+        payment = self.payment
+        return payment.flow if payment is not None and payment.state is PaymentState.REQUIRES_ACTION else None
 
     @property
     def progress(self) -> int:

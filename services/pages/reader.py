@@ -9,12 +9,13 @@ from __future__ import annotations
 import io
 import re
 import unicodedata
+from collections.abc import Collection
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from functools import cache, lru_cache
 from gettext import GNUTranslations, NullTranslations
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import i18naddress
 from babel import Locale, UnknownLocaleError, dates, numbers, units
@@ -31,6 +32,18 @@ _HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages
 _NAME_LAST: Final = frozenset({"zh", "ja", "ko"})
 _TYPED_MOMENT: Final = "%Y-%m-%dT%H:%M"
 _AMOUNT_CHARS_MAX: Final = 24  # the largest amount has 13 digits
+
+
+class AddressForm(NamedTuple):
+    """How a form asks for the postal code and the region. A kind is `zip`, `state` and so on, or empty if the country
+    has no such part. `regions` has the choices if the country needs one of a list."""
+
+    postal_kind: str = "postal"
+    needs_postal_code: bool = False
+    postal_example: str = ""
+    region_kind: str = "region"
+    needs_region: bool = False
+    regions: tuple[tuple[str, str], ...] = ()
 
 
 class Reader:
@@ -129,9 +142,18 @@ class Reader:
         """Whether the reader is used to addresses that begin with the province."""
         return self._locale.language in _NAME_LAST
 
-    def countries(self) -> tuple[tuple[str, str], ...]:
-        """Return an empty choice, and then the code and the name of each country, sorted by name."""
-        return _countries(self.language)
+    def countries(self, only: Collection[str] = ()) -> tuple[tuple[str, str], ...]:
+        """Return an empty choice, and then the code and the name of each country, sorted by name. If `only` has codes,
+        return just these countries."""
+        countries = _countries(self.language)
+        return tuple(one for one in countries if one[0] in only) if only else countries
+
+    def country_name(self, code: str) -> str:
+        return str(Locale(self.language).territories.get(code, code))
+
+    def address_form(self, country: str) -> AddressForm:
+        """Return the fields that an address in this country has. `country` may be empty, or any text."""
+        return _address_form(country if country in COUNTRIES else "", is_latin=not self.writes_name_last)
 
     def address(self, address: PostalAddress) -> list[str]:
         """Return the lines of an address, in the order of its country. No part is left out."""
@@ -143,8 +165,7 @@ class Reader:
         rows += [code for code in parts if code not in layout]
         filled = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
         lines = [" ".join(line.split()).strip(", ") for line in filled.split("\n")]
-        country = Locale(self.language).territories.get(address.country, address.country)
-        return [line for line in (*lines, country, address.phone) if line]
+        return [line for line in (*lines, self.country_name(address.country), address.phone) if line]
 
 
 @cache
@@ -207,6 +228,29 @@ def _countries(language: str) -> tuple[tuple[str, str], ...]:
         return unicodedata.normalize("NFKD", names[code]).casefold().encode("ascii", "ignore")
 
     return (("", ""), *((code, names[code]) for code in sorted(COUNTRIES, key=place)))
+
+
+@cache
+def _address_form(country: str, *, is_latin: bool) -> AddressForm:
+    try:
+        rules = i18naddress.get_validation_rules({"country_code": country})
+    except ValueError:  # the library does not know this country
+        return AddressForm()
+    if not country:
+        return AddressForm()
+    needs_region = "country_area" in rules.required_fields
+    names: dict[str, str] = {}  # a region has a name in each language and script of its country
+    for key, name in rules.country_area_choices if needs_region else ():
+        if key not in names or (is_latin and name.isascii() and not names[key].isascii()):
+            names[key] = name
+    return AddressForm(
+        rules.postal_code_type if "postal_code" in rules.allowed_fields else "",
+        "postal_code" in rules.required_fields,
+        next(iter(rules.postal_code_examples), ""),
+        rules.country_area_type if "country_area" in rules.allowed_fields else "",
+        needs_region,
+        (("", ""), *sorted(names.items(), key=lambda region: region[1])) if names else (),
+    )
 
 
 @cache

@@ -44,6 +44,7 @@ class Site(Struct, frozen=True, kw_only=True):
     - `zone`: the shop's time zone, or None for that of this machine.
     - `console_url`: the address of `kvstore console`, or empty. Staff get a link to it.
     - `is_demo`: there is the page `/demo`, and anybody may use its buttons.
+    - `texts`: the shop's own terms and returns policy (`shop/terms.py`).
     """
 
     users_url: str
@@ -54,6 +55,7 @@ class Site(Struct, frozen=True, kw_only=True):
     zone: tzinfo | None = None
     console_url: str = ""
     is_demo: bool = False
+    texts: dict[str, str] = {}
 
 
 class Backends:
@@ -253,9 +255,9 @@ class Visit:
             raise Refusal("no_pieces")
         return lines
 
-    def address(self) -> dict[str, str]:
-        """Return the fields of a postal address."""
-        return {name: self.text(name) for name in ADDRESS_FIELDS}
+    def address(self, prefix: str = "") -> dict[str, str]:
+        """Return the fields of a postal address. In the form, their names begin with `prefix`."""
+        return {name: self.text(prefix + name) for name in ADDRESS_FIELDS}
 
 
 def own_address(address: str, default: str = "/") -> str:

@@ -75,7 +75,7 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "provider", N_("The payment provider is working on the payment. This usually takes a moment."), {}
     elif order.expires_at and payment is not None and payment.instructions and payment.flow is PaymentFlow.TRANSFER:
         yield "customer", N_("The bank transfer has not arrived yet. The goods are reserved until %(time)s."), until
-    elif order.expires_at and payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
+    elif order.expires_at and view.waiting_flow is PaymentFlow.TOKEN:
         yield "customer", N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
     elif order.expires_at:
         yield "customer", N_("The order is not paid yet. The goods are reserved until %(time)s."), until

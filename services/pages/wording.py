@@ -124,6 +124,20 @@ PAYMENT_FAILURES: Final = {
     "expired_card": N_("The card has expired."),
     "hold_lost": N_("The bank no longer holds the money."),
 }
+# The titles of the providers that come with the shop. Any other title is shown as its provider gives it.
+PAYMENT_TITLES: Final = frozenset(
+    {N_("Test card"), N_("Test payment page"), N_("Test QR code"), N_("Bank transfer"), N_("Cash on delivery")}
+    | {N_("Card"), N_("Store credit")}
+)
+PAYMENT_FLOWS: Final = {
+    "redirect": N_("You pay on the page of the payment provider"),
+    "qr": N_("You scan a code with your phone"),
+    "account": N_("The amount is taken from your credit"),
+    "transfer": N_("We ship when your money has arrived"),
+    "on_delivery": N_("You pay the carrier"),
+}
+# What a country calls these parts of an address, by the names of google-i18n-address.
+ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"), "province": N_("Province")}
 LINE_PROBLEMS: Final = {
     "product_unavailable": N_("This product is no longer for sale. Remove it."),
     "product_changed": N_("This product has changed. Press Update if you still want it."),
@@ -155,7 +169,19 @@ REFUSALS: Final = {
     "node_down": N_("This node is down already."),
     "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
     "sale_running": N_("A flash sale is running already."),
+    "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),
     # of the services
+    "country_not_served": N_("We do not deliver to this country. Choose another one."),
+    "no_tax_rate": N_("We cannot sell one of these products to this country. Choose another country, or ask the shop."),
+    "no_shipping_rate": N_("We cannot ship these goods to this country. Take fewer pieces, or choose another country."),
+    "coupon_unknown": N_("There is no coupon with this code."),
+    "coupon_expired": N_("This coupon is not valid at this time."),
+    "coupon_used_up": N_("This coupon is used up."),
+    "coupon_not_applicable": N_("This coupon is not for this cart. It may need goods of a higher value."),
+    "coupon_needs_account": N_("Sign in to use this coupon."),
+    "coupon_throttled": N_("You have tried too many codes. Wait a few minutes, or order without a coupon."),
+    "amount_too_small": N_("The total is too small for this way to pay. Choose another one."),
+    "payment_method_unavailable": N_("This way to pay is not available for this order. Choose another one."),
     "not_found": N_("There is nothing at this address, or you may not see it."),
     "forbidden": N_("Your account may not do this."),
     "malformed_request": N_("The request is not valid. Open the page again."),
@@ -187,7 +213,7 @@ REFUSALS: Final = {
     "unpaid_limit": N_("You have too many unpaid orders. Pay or cancel one first."),
     "mixed_currencies": N_("All products of a cart must have the same currency."),
     "cart_ordered": N_("This cart is ordered already. You find the order in your account."),
-    "payment_in_progress": N_("A payment with this card is in progress already."),
+    "payment_in_progress": N_("A payment is in progress already. Wait for its result."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
     "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
@@ -226,9 +252,17 @@ def refusal_text(refusal: Refusal) -> str:
     return REFUSALS.get(refusal.code, N_("The shop has refused this."))
 
 
+def failure_text(flow: str, failure: str) -> str:
+    """Return the message for a payment that has failed."""
+    failures = (
+        {"insufficient_funds": N_("Your credit does not cover the amount.")} if flow == "account" else PAYMENT_FAILURES
+    )
+    return failures.get(failure, N_("The payment has failed."))
+
+
 def field_text(refusal: Refusal, name: str, typed: str) -> str:
     """Return the message for one field of a refused form. It is empty if the field is right."""
-    if _FIELD_OF.get(refusal.code) == name:
+    if _FIELD_OF.get(refusal.code) == name or (name == "coupon" and refusal.code.startswith("coupon_")):
         return refusal_text(refusal)
     error = next((error for error in refusal.errors if field_of(error) == name), None)
     if error is None:
@@ -240,6 +274,11 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
     if name == "email":
         return N_("This is not an email address.")
     return _FIELD_ERRORS.get(error.code, N_("This value is not allowed here."))
+
+
+def is_refused(refusal: Refusal | None, name: str) -> bool:
+    """Return whether a refusal names this field."""
+    return refusal is not None and any(field_of(error) == name for error in refusal.errors)
 
 
 def field_of(error: FieldError) -> str:

@@ -12,7 +12,8 @@ from services.contracts.orders import OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.shop.orders import ID, saved_addresses
+from services.pages.shop.checkout import saved_addresses
+from services.pages.shop.orders import ID
 from services.pages.visit import Visit
 from services.pages.wording import N_
 from services.shared.web import paging
@@ -75,7 +76,7 @@ async def show_settings(visit: Visit) -> View:
 
 
 async def change_profile(visit: Visit) -> None:
-    body = {"name": visit.text("name"), "age": visit.number("age")}
+    body = {"name": visit.text("name")}
     await visit.users.send("PATCH", _ME, body, headers={"If-Match": visit.header_value("etag")})
     visit.say(N_("Your changes are saved."))
 

@@ -2,37 +2,73 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from typing import Final
 
+from services.contracts.addresses import COUNTRIES
 from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX, ProductBody
 from services.contracts.orders import LINES_MAX, LineItem
+from services.contracts.price_tables import ONE_CODE, CountriesBody
 from services.pages.backend import Refusal, wrong_field
 from services.pages.rendering import View
 from services.pages.routing import Page
+from services.pages.shop.paying import unpaid_order
 from services.pages.visit import Visit
-from services.pages.wording import N_
+from services.pages.wording import N_, REFUSALS
 from services.shared.web import paging
 
+_CODE: Final = re.compile(ONE_CODE)
 _NOT_ALL_STAYED: Final = N_("Some products could not stay in your cart. Please check it.")
 
 
 async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
-    """Return the visitor's cart with the prices and the stock of this moment, or None if it is empty. Raises
-    `Refusal`."""
-    cart = await users_cart(visit) if visit.user is not None else await _guests_cart(visit)
+    """Return the visitor's cart with the prices and the stock of this moment, or None if it is empty. Its figures are
+    those for the country and the coupon that the visitor has chosen. Raises `Refusal`."""
+    cart = await _priced_cart(visit)
+    if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
+        # The service counts each look at an unknown code as a guess. So a coupon that does not hold is forgotten.
+        visit.memory.coupon = ""
+        if visit.refusal is None:
+            visit.say(REFUSALS[cart.problem])
+        cart = await _priced_cart(visit)
+    return cart
+
+
+async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
+    terms = {"country": visit.memory.country, "coupon": visit.memory.coupon}
+    cart = await (users_cart if visit.user is not None else _guests_cart)(visit, **terms)
     return cart if cart is not None and cart.lines else None
 
 
-async def users_cart(visit: Visit) -> CartBody | None:
-    """Return the user's cart, or None for a guest. Raises `Refusal`.
+async def read_countries(visit: Visit) -> CountriesBody:
+    return await visit.orders.get("/v1/countries", CountriesBody)
+
+
+async def take_coupon(visit: Visit) -> None:
+    """Remember the coupon of the form, or none if its field is empty. Raises `Refusal` if it does not hold."""
+    code = visit.text("coupon").upper()
+    if code == visit.memory.coupon:
+        return
+    if code and not _CODE.fullmatch(code):
+        raise Refusal("coupon_unknown")
+    before, visit.memory.coupon = visit.memory.coupon, code
+    cart = await _priced_cart(visit)
+    if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
+        visit.memory.coupon = before
+        raise Refusal(cart.problem.value)
+
+
+async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
+    """Return the user's cart, or None for a guest. `terms` are its `country` and `coupon`. Raises `Refusal`.
 
     First move the lines that the user chose as a guest into it. They stay in the cookies until they have arrived, so
     none is lost while the order service is away. If the cart has the product already, the larger quantity counts. So it
     does no harm to move a line twice."""
     if visit.user is None:
         return None
-    cart = await _newest_cart(visit)
+    cart = await _newest_cart(visit, terms)
     _count(visit, cart)
     if visit.memory.guest_cart:
         held = _held(cart)
@@ -45,11 +81,14 @@ async def users_cart(visit: Visit) -> CartBody | None:
         if not wanted.items() <= _held(cart).items():
             visit.say(_NOT_ALL_STAYED)
         visit.memory.guest_cart = {}
+        if any(terms.values()):
+            cart = await _newest_cart(visit, terms)
     return cart
 
 
 async def show_cart(visit: Visit) -> View:
-    return View("shop/cart.html", cart=await read_cart(visit))
+    cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
+    return View("shop/cart.html", cart=cart, countries=countries, unpaid=unpaid)
 
 
 async def add(visit: Visit) -> str:
@@ -67,7 +106,7 @@ async def add(visit: Visit) -> str:
 
 
 async def update(visit: Visit) -> str | None:
-    """Save all quantities of the form, whichever of its buttons was pressed. So no typed number is lost."""
+    """Save all fields of the form, whichever of its buttons was pressed. So nothing that was typed is lost."""
     cart, goes_on = await users_cart(visit), visit.text("then") == "checkout"
     held = _held(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
@@ -77,6 +116,9 @@ async def update(visit: Visit) -> str | None:
     others = {sku: count for sku, count in wanted.items() if count and (count != held[sku] or sku in accepted)}
     for quantities in filter(None, (removed, others)):  # a refusal must not keep a removed product
         cart = await _set_lines(visit, cart, quantities)
+    if visit.text("country") in COUNTRIES and visit.text("country") != visit.text("quoted_country"):
+        visit.memory.country = visit.text("country")
+    await take_coupon(visit)
     if goes_on:
         return "/checkout"
     visit.say(N_("The cart is updated."))
@@ -106,22 +148,23 @@ async def _set_lines(
     return cart
 
 
-async def _newest_cart(visit: Visit) -> CartBody | None:
+async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
     """Return the user's newest cart, unless it is ordered. Older ones do not count: if an order is cancelled, its cart
     becomes active again, and nobody expects these goods in the next order. So the checkout begins a new cart."""
     newest = (await visit.orders.get("/v1/carts", paging.Page[CartItemBody], limit=1)).data
     if not newest or newest[0].state is not CartState.ACTIVE:
         return None
-    return await visit.orders.find(f"/v1/carts/{newest[0].id}", CartBody)
+    return await visit.orders.find(f"/v1/carts/{newest[0].id}", CartBody, **terms)
 
 
-async def _guests_cart(visit: Visit) -> QuoteBody | None:
+async def _guests_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     """Have the order service price the cart in the cookies."""
     lines, pieces = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
     if visit.user is None and pieces < visit.memory.cart_pieces:  # the browser has not kept or sent all cookies
         visit.say(_NOT_ALL_STAYED)
         visit.memory.cart_pieces = pieces
-    return (await visit.orders.send("POST", "/v1/quote", {"lines": lines})).decoded(QuoteBody) if lines else None
+    body = {"lines": lines, **{name: value for name, value in terms.items() if value}}
+    return (await visit.orders.send("POST", "/v1/quote", body)).decoded(QuoteBody) if lines else None
 
 
 def _as_lines(quantities: dict[str, int]) -> list[LineItem]:

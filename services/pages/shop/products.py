@@ -14,6 +14,7 @@ from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.shop import cart
+from services.pages.shop.paying import unpaid_order
 from services.pages.visit import Visit
 from services.pages.wording import category_name
 from services.shared.web import paging
@@ -79,9 +80,10 @@ async def show_product(visit: Visit) -> View:
     product = await visit.orders.get(f"/v1/products/{visit.part('sku')}", ProductBody)
     if not product.is_active:
         raise Refusal("not_found", 404)
-    return View(
-        "shop/product.html", product=product, available=(await stock_of(visit, [product]))[product.sku].for_sale
-    )
+    available = (await stock_of(visit, [product]))[product.sku].for_sale
+    unpaid = None if available or (visit.user and not visit.has_token) else await unpaid_order(visit)
+    has_last_piece = unpaid is not None and any(line.sku == product.sku for line in unpaid.lines)
+    return View("shop/product.html", product=product, available=available, unpaid=unpaid if has_last_piece else None)
 
 
 async def read_picture(visit: Visit) -> web.Response:

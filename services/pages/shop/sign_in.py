@@ -31,10 +31,11 @@ async def show_recovery(visit: Visit) -> View:
 async def sign_in(visit: Visit) -> str:
     credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
     granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
-    lines = visit.memory.guest_cart
+    guest = visit.memory
     visit.forget_user()  # the forms get a new token, because somebody else may know the guest's
     visit.take_tokens(granted)
-    visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
+    visit.memory.guest_cart, visit.memory.cart_pieces = guest.guest_cart, sum(guest.guest_cart.values())
+    visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
     with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
         await visit.optional(visit.orders, users_cart(visit))
     if granted.needs_second_factor:
@@ -44,7 +45,7 @@ async def sign_in(visit: Visit) -> str:
 
 async def register(visit: Visit) -> str:
     body = {"email": visit.text("email"), "password": visit.password(), "name": visit.text("name")}
-    await visit.users.send("POST", "/v1/users", {**body, "age": visit.number("age")})
+    await visit.users.send("POST", "/v1/users", {**body, "age": 0})
     following = await sign_in(visit)
     if not visit.memory.notice:
         visit.say(N_("Welcome. Your account is ready."))

@@ -55,7 +55,7 @@ class Pages:
     async def customer(self, email: str = "", name: str = "Ada") -> Visitor:
         visitor = await (await self.guest()).open("/register")
         email = email or f"customer-{next(self._numbers)}@example.com"
-        return await visitor.submit("register", {"name": name, "age": 36, "email": email, "password": PASSWORD})
+        return await visitor.submit("register", {"name": name, "email": email, "password": PASSWORD})
 
     async def staff(self, role: Role = Role.STAFF) -> Visitor:
         email = f"{role}-{next(self._numbers)}@example.com"

@@ -52,8 +52,8 @@ class Person:
         if not self.by_keyboard:
             card.check()
             return
-        self._tab_to(self.page.locator("[name=card]:checked"))
-        for _ in range(self.page.locator("[name=card]").count()):
+        self._tab_to(self.page.locator("[name=way]:checked"))
+        for _ in range(self.page.locator("[name=way]").count()):
             if not card.is_checked():
                 self.page.keyboard.press("ArrowDown")
 
@@ -91,7 +91,7 @@ def register(customer: Person) -> None:
     customer.page.goto("/sign-in")
     customer.press("Create an account")
     email = f"ada-{secrets.token_hex(2)}@example.com"
-    customer.type({"Your name": "Ada", "Age": "36", "Email": email, "Password": _PASSWORD})
+    customer.type({"Your name": "Ada", "Email": email, "Password": _PASSWORD})
     customer.press("Create the account")
     expect(customer.page.get_by_role("status")).to_contain_text("Your account is ready")
 
@@ -118,7 +118,7 @@ def fill_in_checkout(customer: Person, card: str) -> None:
     customer.press("Go to checkout")
     if not customer.page.locator("[name=address]").count():
         customer.type({"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"})
-        customer.page.get_by_label("Country").select_option("DE")
+        customer.page.get_by_label("Country", exact=True).select_option("DE")
     customer.choose_card(card)
 
 
@@ -202,7 +202,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         person.page.goto("about:blank")  # ends their streams
     of_guest = {
         "shop": "/", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in", "register": "/register",
-        "recovery": "/recovery", "not-found": "/nothing", "bank": addresses["bank"],
+        "recovery": "/recovery", "terms": "/terms",
+        "not-found": "/nothing", "bank": addresses["bank"],
     }  # fmt: skip
     of_customer = {
         "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returning}", "unpaid-order": addresses["unpaid"],

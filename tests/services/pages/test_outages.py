@@ -107,7 +107,7 @@ async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, 
     staff, guest = await pages.staff(), await (await pages.guest()).put_into_cart("cup", 2)
     cable.set(failure)
     await guest.open("/register?next=/account")
-    await guest.submit("register", {"name": "Ada", "age": 36, "email": "ada@example.com", "password": PASSWORD})
+    await guest.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
     assert NO_ORDERS in guest.text("#orders-away")
     await (await guest.open("/account/settings")).submit("profile", {"name": "Ada L"})
     await staff.open("/staff/customers?email=ada@example.com")

@@ -28,15 +28,15 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
     await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
     await guest.open(str(guest.page.select("a[href^='/register']")[0]["href"]))
-    await guest.submit("register", {"name": "Ada", "age": 36, "email": "zoë@example.com", "password": PASSWORD})
+    await guest.submit("register", {"name": "Ada", "email": "zoë@example.com", "password": PASSWORD})
     assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
 
-    await guest.submit("order", {**ADDRESS, "phone": "12", "card": "tok_declined"}, 422)
+    await guest.submit("order", {**ADDRESS, "phone": "12", "way": "sandbox:tok_declined"}, 422)
     assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["phone"]
     await guest.submit("order", {"phone": ""})  # all other fields have kept their values
     await guest.waits_for("The bank declined the card")
     assert "Waiting for you" in guest.text("#waits")
-    await guest.submit("pay", {"card": "tok_ok"})
+    await guest.submit("pay", {"way": "sandbox:tok_ok"})
     await guest.waits_for("Pieces to pack and ship: 3", "#waits")
     assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")
     await guest.submit("cancel", {"reason": "a mistake"})
@@ -64,7 +64,7 @@ async def test_a_double_click_orders_once_and_a_new_price_is_not_charged(pages: 
 
 async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pages) -> None:
     guest = await (await pages.guest()).open("/register")
-    fields = guest.fields("register", {"name": "Ada", "age": 36, "email": "ada@example.com", "password": PASSWORD})
+    fields = guest.fields("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
     url = guest.url
     await asyncio.gather(*(guest.request("POST", url, data=fields, allow_redirects=False) for _ in range(2)))
     assert guest.status == 303

@@ -78,7 +78,7 @@ class Visitor:
         for sku, quantity in lines.items():
             await self.put_into_cart(sku, quantity)
         await self.open("/checkout")
-        return await self.submit("order", {**ADDRESS, "card": card})
+        return await self.submit("order", {**ADDRESS, "way": f"sandbox:{card}"})
 
     def _form(self, form_id: str) -> Tag:
         form = self.page.find("form", id=form_id)

@@ -1,0 +1,133 @@
+"""The checkout: one form with the addresses, the way to pay, and all costs.
+
+Tax, shipping and the fields of an address depend on the country. Without JavaScript, the form cannot change by itself.
+So it has buttons that only show it again, with all that was typed. And it remembers for which countries and which
+coupon it was made. If the customer orders with others, it is shown again too: nobody pays figures that were not shown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from services.contracts.addresses import COUNTRIES, PostalAddress
+from services.contracts.orders import OrderBody
+from services.contracts.users import AccountBody, AddressBody
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.routing import Page, Who, redirect
+from services.pages.shop.cart import read_cart, read_countries, show_cart, take_coupon
+from services.pages.shop.paying import after_paying, chosen_payment, unpaid_order, ways_to_pay
+from services.pages.visit import ADDRESS_FIELDS, Visit
+from services.pages.wording import N_
+from services.shared.web import paging
+
+
+async def saved_addresses(visit: Visit) -> list[AddressBody]:
+    """Return all addresses of the user's account. Raises `Refusal`."""
+    return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
+
+
+async def show_checkout(visit: Visit) -> View | web.Response:
+    """Show the cart with the form for its order. If the user service is away, the customer types the address."""
+    countries, saved, account = await asyncio.gather(
+        read_countries(visit),
+        visit.optional(visit.users, saved_addresses(visit)),
+        visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody)),
+    )
+    addresses = [one for one in saved or () if not countries.served or one.country in countries.served]
+    if addresses and not visit.memory.country:
+        visit.memory.country = addresses[0].country
+    cart = await read_cart(visit)
+    if cart is None and (unpaid := await unpaid_order(visit)) is not None:  # the customer has pressed Back at the bank
+        return redirect(f"/orders/{unpaid.id}")
+    # If only the country is wrong, the customer can choose another one here.
+    if cart is None or not (cart.can_be_ordered or cart.problem) or any(line.problem for line in cart.lines):
+        return await show_cart(visit) if visit.refusal is not None else redirect("/cart")
+    country = visit.memory.country or countries.home or visit.reader.country
+    return View(
+        "shop/checkout.html",
+        cart=cart,
+        country=country,
+        served=countries.served,
+        addresses=addresses,
+        proposed=next((one for one in addresses if one.country == country), None),
+        as_choice=_as_choice,
+        name=account.name if account is not None else "",
+        ways=await ways_to_pay(visit, cart.total or 0, cart.currency or ""),
+    )
+
+
+def _as_choice(address: PostalAddress) -> str:
+    """Return a saved address as the value of its choice. The form has all of it, so an order needs no user service."""
+    return msgspec.json.encode({name: getattr(address, name) for name in ADDRESS_FIELDS}).decode()
+
+
+def _is_new_address(visit: Visit) -> bool:
+    return visit.text("address") in ("", "new")
+
+
+def _ship_to(visit: Visit) -> dict[str, str]:
+    if _is_new_address(visit):
+        return visit.address()
+    try:
+        return msgspec.json.decode(visit.text("address"), type=dict[str, str])
+    except msgspec.DecodeError:
+        raise Refusal("malformed_request", 400) from None
+
+
+async def submit(visit: Visit) -> str | web.Response:
+    """Place the order, or show the form again for another country or coupon."""
+    ship_to = _ship_to(visit)
+    if (country := ship_to.get("country", "")) in COUNTRIES:
+        visit.memory.country = country
+    is_update = visit.text("then") == "update"
+    is_other_coupon = visit.text("coupon").upper() != visit.text("quoted_coupon")
+    if is_update or is_other_coupon:
+        await take_coupon(visit)
+    if is_update:
+        shown = await show_checkout(visit)
+        return shown.response(visit) if isinstance(shown, View) else shown
+    is_other_country = country in COUNTRIES and visit.text("quoted_country") not in ("", country)
+    if is_other_country or is_other_coupon or not visit.text("total"):
+        raise Refusal("not_quoted", 409)
+    return await _place_order(visit, ship_to)
+
+
+async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
+    """Order the cart as the customer saw it, and pay."""
+    body: dict[str, object] = {
+        "cart_id": visit.number("cart_id"),
+        "cart_version": visit.number("cart_version"),
+        "expected_total": visit.number("total"),
+        "expected_currency": visit.text("currency"),
+        "ship_to": ship_to,
+    }
+    if visit.text("quoted_coupon"):
+        body["coupon"] = visit.text("quoted_coupon")
+    if visit.text("way"):
+        body["payment"] = chosen_payment(visit, "{order_id}")
+    reply = await visit.command("/v1/orders", body)
+    order = reply.decoded(OrderBody)
+    visit.memory.cart_pieces, visit.memory.coupon, visit.memory.last_order = 0, "", order.id
+    with suppress(Refusal):  # the order matters more. At worst, its goods are in the cart again after a cancellation
+        await visit.command("/v1/carts")
+    visit.say(N_("Thank you. Your order is placed."))
+    if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
+        saved = None
+        with suppress(Refusal):
+            saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
+        if saved is None:
+            visit.say(N_("Your order is placed, but the address could not be saved in your account."))
+    if order.total and "payment" in body:
+        return await after_paying(visit, order.id, 1)
+    if order.total:
+        visit.say(N_("Your order is placed, but it is not paid yet."))
+    return f"/orders/{order.id}"
+
+
+PAGES: Final = [Page("/checkout", show_checkout, Who.SIGNED_IN, {"order": submit})]

@@ -1,0 +1,150 @@
+"""Paying: the ways to pay that a form offers, and the trip to the bank and back.
+
+A worker sends a payment to the provider, so its result comes a moment after the form. The pages wait for this moment.
+So the customer goes straight to the bank or to the paid order, also without JavaScript. If the result takes longer, the
+order's page says what it waits for.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import segno
+from aiohttp import web
+
+from services.contracts.orders import OrderBody, PaymentBody, PaymentFlow, PaymentMethodBody
+from services.contracts.states import OrderState, PaymentState
+from services.pages.backend import Refusal
+from services.pages.order_view import order_path
+from services.pages.rendering import View
+from services.pages.routing import redirect
+from services.pages.visit import Visit
+from services.pages.wording import N_, PAYMENT_FLOWS, PAYMENT_TITLES
+
+_RESULT_WITHIN_S: Final = 4  # a provider usually answers within two seconds
+_SANDBOX: Final = "sandbox"
+# Another provider of the flow `token` needs its own form, which turns a card into a token (docs/pages.md).
+_TEST_CARDS: Final = (
+    ("tok_ok", "4242", N_("Pays at once")),
+    ("tok_requires_action", "3220", N_("The bank asks you to confirm (3-D Secure)")),
+    ("tok_declined", "0002", N_("The bank declines it")),
+)
+
+
+class Way(NamedTuple):
+    """One choice in a form, in the reader's language. `value` is `PROVIDER` or `PROVIDER:TOKEN`."""
+
+    value: str
+    title: str
+    effect: str
+
+    @property
+    def is_test(self) -> bool:
+        return self.value.partition(":")[0].partition("_")[0] == _SANDBOX
+
+
+async def ways_to_pay(visit: Visit, amount: int, currency: str) -> list[Way]:
+    """Return the ways in which the visitor can pay an amount of minor units. Raises `Refusal`."""
+    if not amount:
+        return []
+    text, ways = visit.reader.text, list[Way]()
+    methods = await visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=amount, currency=currency)
+    for one in methods:
+        title = text(one.title) if one.title in PAYMENT_TITLES else one.title
+        if one.provider == _SANDBOX:
+            ways += [Way(f"{_SANDBOX}:{token}", f"{title} •••• {end}", text(does)) for token, end, does in _TEST_CARDS]
+        elif one.flow is not PaymentFlow.TOKEN and (visit.user is not None or one.flow is not PaymentFlow.ACCOUNT):
+            ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow])))
+    return ways
+
+
+def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:
+    """Return the payment that the form has chosen, for the order service."""
+    provider, _, token = visit.text("way").partition(":")
+    return {"provider": provider, "token": token, "return_url": f"{visit.origin}/orders/{order_id}/from-bank"}
+
+
+def qr_picture(payment: PaymentBody | None) -> str:
+    """Return the QR code that the customer has to scan, as the address of a picture. It is empty if there is none."""
+    if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or not payment.action_qr:
+        return ""
+    return str(segno.make(payment.action_qr, micro=False).svg_data_uri(scale=5, light="white"))
+
+
+async def unpaid_order(visit: Visit) -> OrderBody | None:
+    """Return the order that this browser has placed last, if it still waits for payment. Raises `Refusal`."""
+    if not visit.memory.last_order:
+        return None
+    order = await visit.orders.find(f"/v1/orders/{visit.memory.last_order}", OrderBody)
+    if order is not None and order.state is OrderState.PENDING_PAYMENT:
+        return order
+    visit.memory.last_order = 0
+    return None
+
+
+async def pay(visit: Visit) -> str:
+    reply = await visit.command(order_path(visit, "/payments"), chosen_payment(visit, visit.part("id")))
+    payment = reply.decoded(PaymentBody)
+    return await after_paying(visit, payment.order_id, payment.attempt)
+
+
+async def after_paying(visit: Visit, order_id: int, attempt: int) -> str:
+    """Return the address of the next page of a customer who has begun a payment."""
+    payment = await _result(visit, order_id, attempt)
+    if payment is not None and payment.state is PaymentState.FAILED:
+        visit.memory.notice = ""  # the order's page says what has happened
+    return f"/orders/{order_id}{'/to-bank' if _bank_address(payment) else ''}"
+
+
+def _bank_address(payment: PaymentBody | None) -> str:
+    """Return the address at which the customer has to go on with a payment, or an empty text."""
+    if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or payment.flow is PaymentFlow.QR:
+        return ""
+    address = payment.action_url or ""
+    return address if re.fullmatch(r"https?://[!-~]+", address) else ""
+
+
+async def _result(visit: Visit, order_id: int, attempt: int, *, was_at_bank: bool = False) -> PaymentBody | None:
+    """Return a payment when it has a result, or after a few seconds. For a customer who comes from the
+    bank, also wait while it is `requires_action`. Return None if the service does not tell."""
+    path, wait = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": _RESULT_WITHIN_S}
+    with suppress(Refusal):  # the payment goes on without us, and the order's page shows it
+        reply = await visit.orders.send("GET", path, parameters=wait)
+        if was_at_bank and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:
+            changed = await visit.orders.send(
+                "GET", path, parameters=wait, headers={"If-None-Match": reply.headers["ETag"]}
+            )
+            reply = changed if changed.body else reply
+        return reply.decoded(PaymentBody)
+    return None
+
+
+async def _newest_payment(visit: Visit) -> PaymentBody | None:
+    payments = await visit.orders.get(order_path(visit, "/payments"), list[PaymentBody])
+    return payments[-1] if payments else None
+
+
+async def go_to_bank(visit: Visit) -> web.Response:
+    """Send the customer to the bank's page. A form may only lead to our own site, so this is not a redirect."""
+    address = _bank_address(await _newest_payment(visit))
+    if not address:
+        return redirect(f"/orders/{visit.part('id')}")
+    visit.memory.notice = ""
+    response = View("shop/to_bank.html", address=address).response(visit)
+    response.headers["Refresh"] = f"0; url={address}"
+    return response
+
+
+async def come_from_bank(visit: Visit) -> web.Response:
+    """Have the provider asked for the result now. Anybody may cause that: it changes nothing else."""
+    payment = await _newest_payment(visit)
+    if payment is not None:
+        path = order_path(visit, f"/payments/{payment.attempt}/complete")
+        if payment.state is PaymentState.REQUIRES_ACTION:
+            await visit.orders.send("POST", path, headers={"Idempotency-Key": visit.new_key()})
+        result = await _result(visit, payment.order_id, payment.attempt, was_at_bank=True)
+        if result is not None and result.state is PaymentState.CAPTURED:
+            visit.say(N_("Thank you. Your order is paid."))
+    return redirect(f"/orders/{visit.part('id')}")
