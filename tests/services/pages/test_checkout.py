@@ -1,0 +1,66 @@
+"""The checkout of a shop with tax, shipping, coupons and several ways to pay, without JavaScript."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from services.pages.shop.terms import read_texts
+from services.shared.web.serve import CannotServe
+from services.tools.seed.load import load_prices
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+
+async def test_cart_checkout_and_order_show_the_same_figures_for_an_address_abroad(pages: Pages) -> None:
+    await load_prices(pages.store)
+    customer = await (await pages.customer()).put_into_cart("cup", 2)
+    assert customer.text("#sums") == "Goods €25.00 Shipping to Germany €4.90 Total €29.90 Includes 19 % tax €4.77"
+    await customer.submit("update", {"coupon": "no such code"}, 422)
+    assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["coupon"]
+    await customer.submit("update", {"coupon": "welcome10"})
+    in_cart = customer.text("#sums")
+    assert "Coupon WELCOME10 -€2.50" in in_cart
+    assert (await customer.open("/checkout")).text("#sums") == in_cart
+
+    await customer.submit("order", {"name": "Ada", "country": "US", "then": "update"})
+    assert customer.page.select("select[name=region] [value=CA]")
+    assert customer.fields("order")["name"] == "Ada"
+    await customer.submit("order", ADDRESS, 409)  # the figures for this country were not shown yet
+    abroad = customer.text("#sums")
+    assert "Shipping to United Kingdom" in abroad
+    assert "import tax" in abroad
+    await customer.submit("order")
+    await customer.waits_for("Confirmed", "#state")
+    assert customer.text("#sums").startswith(abroad)
+
+
+async def test_after_back_at_the_bank_the_unpaid_order_can_be_paid_in_each_other_way(pages: Pages) -> None:
+    customer = await (await pages.customer()).put_into_cart("pot", 5)
+    await (await customer.open("/checkout")).submit("order", {**ADDRESS, "way": "sandbox_page"})
+    order = customer.url.path.removesuffix("/to-bank")
+    for address in ("/cart", "/products/pot"):
+        assert (await customer.open(address)).page.select(f"#unpaid [href='{order}']")
+    assert (await customer.open("/checkout")).url.path == order
+    await customer.waits_for("Go on to the payment page")
+    await customer.submit("pay", {"way": "sandbox_qr"})
+    await customer.waits_for("Scan this code")
+    assert customer.page.select("img#qr")
+    await customer.submit("pay", {"way": "bank_transfer"})
+    await customer.waits_for("IBAN DE00 1234 Amount €200.00", "#payment")
+    await customer.submit("pay", {"way": "cash_on_delivery"})
+    await customer.waits_for("Confirmed", "#state")
+    assert "Your cart is empty" in (await customer.open("/cart")).text()
+
+
+async def test_a_shop_replaces_the_example_texts(pages: Pages, tmp_path: Path) -> None:
+    assert "This is an example" in (await (await pages.guest()).open("/returns")).text()
+    (tmp_path / "terms.txt").write_text("Our <terms>")
+    with pytest.raises(CannotServe, match=r"returns\.txt"):
+        read_texts(tmp_path)
+    (tmp_path / "returns.txt").write_text("30 days")
+    (tmp_path / "returns.zh.txt").write_text("三十天")
+    await pages.serve(texts=read_texts(tmp_path))
+    guest = await pages.guest(**{"Accept-Language": "zh"})
+    assert [(await guest.open(path)).text("article p") for path in ("/terms", "/returns")] == ["Our <terms>", "三十天"]
