@@ -33,6 +33,11 @@ LOGS: Final = FIRST.directory / "logs"
 STORES: Final = FIRST.directory / "stores"
 REDIS: Final = "redis"  # the access key of `kvstore redis`
 DEMO: Final = "demo"  # its name in the Procfile
+# For the order service and its worker, unless the environment has these variables.
+_WAYS_TO_PAY: Final = {
+    "PAYMENT_PROVIDERS": "sandbox sandbox_page sandbox_qr bank_transfer cash_on_delivery",
+    "BANK_TRANSFER_INSTRUCTIONS": "kvstore shop (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
+}
 _LINES_SHOWN: Final = 6  # the last lines of the log of a process that ended by itself
 _STOPPED: Final = re.compile(r"(\S+) stopped \(rc=(-?\d+)\)")  # honcho only says it in this message
 
@@ -101,7 +106,7 @@ def _run(stores: int) -> int:
         processes.pop(USERS_STORE, None)
     output = Output(list(processes))
     manager = Manager(output)
-    environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
+    environment = {**_WAYS_TO_PAY, **os.environ, "PYTHONUNBUFFERED": "1"}
     for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
         environment.pop(name, None)  # they are meant for another program
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
