@@ -79,6 +79,7 @@ services:
         secret USERS_MASTER_KEY users
         secret ORDERS_MASTER_KEY orders
         secret USERS_EVENTS_SECRET users orders
+        secret STORE_CREDIT_SECRET users orders worker
         secret PAGES_SECRET pages
         secret SANDBOX_PSP_API_KEY orders worker psp
         secret SANDBOX_PSP_WEBHOOK_SECRETS orders worker psp
@@ -155,7 +156,7 @@ services:
       default: {ipv4_address: 172.30.74.3}
     command: >
       python -m services.users --orders-url http://orders:8002 --host 0.0.0.0 --insecure --metrics-port 8005
-      --trusted-proxy 172.30.74.2 --trusted-proxy 172.30.74.5
+      --trusted-proxy 172.30.74.2 --trusted-proxy 172.30.74.5 --store-credit
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8001/readyz?exclude=writes"]
       interval: 10s
@@ -169,6 +170,8 @@ services:
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
       SANDBOX_PSP_URL: http://psp:8003
+      PAYMENT_PROVIDERS: sandbox store_credit
+      STORE_CREDIT_URL: http://users:8001
     networks:
       default: {ipv4_address: 172.30.74.4}
     command: >
@@ -187,6 +190,8 @@ services:
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/worker.pem
       SANDBOX_PSP_URL: http://psp:8003
+      PAYMENT_PROVIDERS: sandbox store_credit
+      STORE_CREDIT_URL: http://users:8001
     command: python -m services.orders worker --metrics-port 8004
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8004/readyz"]

@@ -121,6 +121,7 @@ PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
     "action_refused": N_("The payment was not confirmed at the bank."),
     "insufficient_funds": N_("The card does not cover the amount."),
+    "insufficient_credit": N_("Your store credit does not cover the total."),
     "expired_card": N_("The card has expired."),
     "hold_lost": N_("The bank no longer holds the money."),
 }

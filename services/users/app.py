@@ -29,6 +29,7 @@ from services.shared.work.api import WorkEndpoints
 from services.shared.work.worker import PAUSE_S, Worker
 from services.users.api_account import AccountApi, MyAccountApi
 from services.users.api_admin import AdminApi
+from services.users.api_credit import CreditApi
 from services.users.api_sessions import RecoveryApi, SecondFactorApi, SessionsApi
 from services.users.erased_list import ErasedList
 from services.users.passwords import Passwords
@@ -59,6 +60,7 @@ def create_app(
     api.add(SessionsApi(service), tag="Sessions")
     api.add(SecondFactorApi(service), tag="Second factor")
     api.add(RecoveryApi(service), tag="Recovery by mail")
+    api.add(CreditApi(service, settings.credit_secrets), tag="Store credit")
     api.add(AdminApi(service), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")

@@ -66,7 +66,11 @@ from services.users.retention import Retention
     "--second-factor/--no-second-factor", default=True, show_default=True,
     help="Demand a second factor of staff and admins. Turn this off only for a demo or for tests.",
 )  # fmt: skip
+@click.option(
+    "--store-credit", is_flag=True, help="Let the order service move store credit. It needs STORE_CREDIT_SECRET."
+)
 def main(
+    store_credit: bool,
     orders_url: str,
     second_factor: bool,
     mailer: str | None,
@@ -91,11 +95,13 @@ def main(
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service, instead
       USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets
+      STORE_CREDIT_SECRET   verifies requests for store credit. Default: a file in data/secrets
 
     When users erase their account, they get a date by which all copies of it are gone. The service works it out from
     --history-hours, --log-hours, --backup-days and --order-days.
     """
-    from services.shared.events.signatures import users_secrets
+    from services.contracts.credit import SECRET_VARIABLE
+    from services.shared.events.signatures import configured_secrets, users_secrets
     from services.users.app import create_app
     from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
@@ -114,6 +120,7 @@ def main(
         subscribers=(orders_subscriber(orders_url, users_secrets()),) if orders_url else (),
         allowance=allowance("users", customer_kib_per_day),
         webhook_networks=webhook_networks,
+        credit_secrets=configured_secrets(SECRET_VARIABLE) if store_credit else tuple,
     )
     serve("users", partial(create_app, settings=settings), **options)
 

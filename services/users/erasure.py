@@ -10,6 +10,8 @@ Erasure
    acknowledged it (`orders_service.py`). Orders stay, and a job of that service removes the person's data from them. An
    unfinished order keeps its delivery address until it has arrived or ended, but at most for `Retention.orders_s`.
 
+The ledger of store credit stays, because it is bookkeeping and names the person by id only (`credit.py`).
+
 After a restore, the accounts that were erased since the backup are erased again: see `erased_list.py`.
 
 Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
@@ -31,6 +33,7 @@ from msgspec import Struct
 import kvstore
 from kvstore import JobRun
 from services.contracts import events
+from services.contracts.credit import BalanceBody
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
@@ -44,6 +47,7 @@ from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
 from services.users.audit_log import OPERATOR, Action, ActivityBody, read_activity
 from services.users.credentials import Credentials, read_user, wrong_password
+from services.users.credit import CreditLedger
 from services.users.email_index import email_key, remove_email
 from services.users.emails import normalise_email
 from services.users.records import (
@@ -104,7 +108,8 @@ class AccountExport(AccountForStaffBody, frozen=True):
 
 class ExportBody(Struct, frozen=True):
     """All data about you. If `activity_is_complete` is false, `/v1/users/me/activity` has more entries. The password
-    and the tokens are left out, because the service only has hashes of them. So is the secret of a second factor."""
+    and the tokens are left out, because the service only has hashes of them. So is the secret of a second factor.
+    `/v1/users/me/credit-entries` has the statement of the store credit."""
 
     exported_at: Timestamp
     account: AccountExport
@@ -116,6 +121,7 @@ class ExportBody(Struct, frozen=True):
     attempts: list[AttemptsExport]
     activity: list[ActivityBody]
     activity_is_complete: bool
+    store_credit: list[BalanceBody]
 
 
 class Erasure:
@@ -140,8 +146,8 @@ class Erasure:
         self._clock_ms = clock_ms
 
     async def export(self, user_id: int, origin: Origin) -> ExportBody:
-        """Return all data about a user: the activity as it is now, everything else as it was at one revision. Raises
-        `Problem` `not_found`."""
+        """Return all data about a user: activity and credit as they are now, everything else as it was at one
+        revision. Raises `Problem` `not_found`."""
         async with self._store.transaction() as txn:
             user = (await read_user(self._store, txn, user_id)).user
             addresses = await txn.range(prefix=addresses_of(user_id))
@@ -164,6 +170,7 @@ class Erasure:
             [_attempts_export(count) for count in counts],
             activity,
             is_complete,
+            (await CreditLedger(self._store, self._clock_ms).balances(user_id)).balances,
         )
 
     async def _activity(self, user_id: int) -> tuple[list[ActivityBody], bool]:

@@ -22,6 +22,7 @@
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `ended-session/…`, `signed-out…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
+| `credit…` | store credit: see `credit.py` | never |
 | `job/…`, `worker/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So

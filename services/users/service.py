@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from services.users.address_list import PostalAddresses
 from services.users.administration import Administration
 from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import Credentials
+from services.users.credit import CreditLedger
 from services.users.email_index import find_account
 from services.users.erasure import FORGET_KIND, Erasure
 from services.users.mail_jobs import KIND, Mailing
@@ -47,7 +48,8 @@ _JOBS_AT_ONCE = 32  # of each kind. A mail server accepts only some dozen connec
 class Settings(Struct, frozen=True, kw_only=True):
     """Settings of a deployment. Without an `allowance`, customers may have any amount stored. `erased_list` is the file
     of `erased_list.py`. Without it, another process has to keep the list. `subscribers` are the shop's own services
-    that get events. Subscriptions may have internal addresses only in `webhook_networks`. `clock_ms` is for tests."""
+    that get events. Subscriptions may have internal addresses only in `webhook_networks`. `credit_secrets` returns the
+    secrets that sign requests for store credit. Without any, all are refused. `clock_ms` is for tests."""
 
     demands_second_factor: bool = True  # of staff and admins
     mailer: Mailer = FileMailer(MAIL_DIRECTORY)
@@ -56,6 +58,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     erased_list: Path | None = None
     subscribers: tuple[Subscriber, ...] = ()
     webhook_networks: Networks = ()
+    credit_secrets: Callable[[], Sequence[str]] = tuple
     clock_ms: Callable[[], int] = now_ms
 
 
@@ -82,6 +85,7 @@ class UserService:
         self.recovery = Recovery(
             store, passwords, credentials, self.accounts, self.sessions, throttle, self.audit, clock_ms
         )
+        self.credit = CreditLedger(store, clock_ms)
         self.postal = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)

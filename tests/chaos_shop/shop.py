@@ -28,7 +28,8 @@ def nodes_of(service: Service) -> tuple[str, ...]:
 
 
 _PROVIDERS = [
-    f"--provider={name}" for name in ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery")
+    f"--provider={name}"
+    for name in ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit")
 ]
 
 
@@ -67,7 +68,7 @@ class Shop:
             users = ServiceProcess(
                 "users", clusters[Service.USERS].endpoints, paths[Service.USERS], "--trusted-proxy=127.0.0.1",
                 f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
-                port=users_port,
+                "--store-credit", port=users_port,
             )  # fmt: skip
             of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}", *_PROVIDERS)
             options = (f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited)
@@ -80,7 +81,7 @@ class Shop:
                 "worker 2": WorkerProcess(*of_orders, name="worker-2"),
             }
             for process in services.values():
-                process.environment = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234"}
+                process.environment = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234", "STORE_CREDIT_URL": users.url}
             await together(*map(stack.enter_async_context, services.values()))
             yield cls(clusters, services)
 

@@ -29,6 +29,7 @@ from kvstore.server.native import NativeStats
 from kvstore.system.meters import Meter
 from kvstore.system.pauses import LoopPauses
 from services.__main__ import main as services
+from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.shared.events.delivery import delivery_metrics
 from services.shared.web.metrics import Metrics
@@ -47,9 +48,9 @@ MANIFESTS = sorted(DEPLOY.glob("kubernetes/**/*.yaml"))
 COMPOSE = DEPLOY / "container" / "compose.yaml"
 # The secrets of each program. It must have these, and no others.
 SECRETS = {
-    "users": {"USERS_MASTER_KEY", "USERS_EVENTS_SECRET"},
-    "orders": {"ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET"},
-    "worker": set(),
+    "users": {"USERS_MASTER_KEY", "USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET"},
+    "orders": {"ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET"},
+    "worker": {"STORE_CREDIT_SECRET"},
     "pages": {"PAGES_SECRET"},
 }
 
@@ -266,7 +267,7 @@ def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores:
     stores = {name: some | {name.replace("kvstore", "backup")} for name, some in stores.items()}
     stores |= {name.replace("kvstore", "backup"): set() for name in stores} | {"console": set()}
     stores["kvstore"].add("console")  # each store has a backup, and the first one has the console
-    services = {"users": {"orders", "pages"}, "orders": {"users", "pages"}, "worker": set(), "pages": set()}
+    services = {"users": {"orders", "worker", "pages"}, "orders": {"users", "pages"}, "worker": set(), "pages": set()}
     assert callers == stores | services
     pods = {name: spec["template"] for name, spec in specs("Deployment", "StatefulSet").items()}
     assert {pod["metadata"]["labels"]["app"] for pod in pods.values()} == set(callers)
@@ -286,6 +287,7 @@ def test_pods_reach_only_what_they_need_and_share_no_secret(layout: str, stores:
         ("users.shop.example", "/"): "users",
         ("orders.shop.example", "/"): "orders",
         ("orders.shop.example", INBOX_PATH): "nowhere",
+        ("users.shop.example", REQUESTS_PATH): "nowhere",
     }
 
 
@@ -338,6 +340,7 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
             assert await answer(host, "/v1/events") == name
         for path in (INBOX_PATH, f"/{INBOX_PATH}?x", INBOX_PATH.replace("-", "%2d"), f"/v1/..{INBOX_PATH}"):
             assert await answer("orders.shop.example", path) == 404
+        assert await answer("users.shop.example", REQUESTS_PATH) == 404
     finally:
         if process.returncode is None:
             process.kill()

@@ -18,6 +18,8 @@ spec:
     - host: users.shop.example
       http:
         paths:
+          # Only the workers move store credit, and they do not go through the Ingress.
+          - {path: /v1/credit-requests, pathType: Prefix, backend: {service: {name: nowhere, port: {name: http}}}}
           - {path: /, pathType: Prefix, backend: {service: {name: users, port: {name: http}}}}
 ---
 # The Ingress controller runs in the namespace `ingress`, and Prometheus in `monitoring`.
@@ -34,7 +36,7 @@ spec:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: ingress}
         - podSelector:
-            matchExpressions: [{key: app, operator: In, values: [orders, pages]}]
+            matchExpressions: [{key: app, operator: In, values: [orders, worker, pages]}]
       ports: [{port: http}]
     - from:
         - namespaceSelector:

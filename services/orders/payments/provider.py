@@ -267,6 +267,7 @@ class DeclineCode(StrEnum):
     own code in `Declined.detail`."""
 
     INSUFFICIENT_FUNDS = "insufficient_funds"
+    INSUFFICIENT_CREDIT = "insufficient_credit"  # of store credit
     STOLEN_CARD = "stolen_card"
     EXPIRED_CARD = "expired_card"
     INVALID_TOKEN = "invalid_token"  # noqa: S105  # a reason, not a secret
@@ -423,14 +424,15 @@ class Provider(Protocol):
 
 
 class ChargeEntry(Struct, frozen=True):
-    """A charge with the key of the request that created it."""
+    """A charge with the key of the request that created it. `user_id` is its customer, if the provider knows that."""
 
     key: str
     charge: Charge
+    user_id: int = 0
 
 
 class RefundEntry(Struct, frozen=True):
-    """A refund with the key of the request that created it."""
+    """A refund with the key of the request that created it. `user_id` is its customer, if the provider knows that."""
 
     id: str
     key: str
@@ -438,6 +440,7 @@ class RefundEntry(Struct, frozen=True):
     amount: int
     currency: str
     status: str  # pending, succeeded or failed
+    user_id: int = 0
 
 
 @runtime_checkable

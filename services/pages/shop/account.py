@@ -1,4 +1,4 @@
-"""The pages of a user's own account: orders, addresses, sign-in and sessions, export and erasure."""
+"""The pages of a user's own account: orders, credit, addresses, sign-in and sessions, export and erasure."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from services.contracts.credit import CreditBody, CreditEntryBody
 from services.contracts.orders import OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
 from services.pages.rendering import View
@@ -35,6 +36,15 @@ async def show_orders(visit: Visit) -> View:
     """Show the user's orders. If the order service is away, the page still leads to the other pages of the account."""
     page = await visit.optional(visit.orders, _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
     return View("shop/account_orders.html", page=page)
+
+
+async def show_credit(visit: Visit) -> View:
+    after = visit.parameter("starting_after")
+    credit, page = await asyncio.gather(
+        visit.users.get(f"{_ME}/credit", CreditBody),
+        visit.users.get(f"{_ME}/credit-entries", paging.Page[CreditEntryBody], starting_after=after),
+    )
+    return View("shop/account_credit.html", balances=credit.balances, page=page)
 
 
 # --- addresses --------------------------------------------------------------------------------------------------------
@@ -111,7 +121,8 @@ async def end_other_sessions(visit: Visit) -> None:
 
 
 async def show_data(visit: Visit) -> View:
-    return View("shop/account_data.html")
+    credit = await visit.users.get(f"{_ME}/credit", CreditBody)
+    return View("shop/account_data.html", balances=[one for one in credit.balances if one.available or one.held])
 
 
 async def export(visit: Visit) -> web.Response:
@@ -150,6 +161,7 @@ _SETTINGS: Final = {
 }
 PAGES: Final = [
     Page("/account", show_orders, Who.SIGNED_IN),
+    Page("/account/credit", show_credit, Who.SIGNED_IN),
     Page("/account/addresses", show_addresses, Who.SIGNED_IN, {"add": add_address, "delete": delete_address}),
     Page(f"/account/addresses/{ID}", show_address, Who.SIGNED_IN, {"save": change_address}),
     Page("/account/settings", show_settings, Who.SIGNED_IN, _SETTINGS),

@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from services.contracts.credit import CreditBody
 from services.contracts.orders import OrderBody
 from services.contracts.users import AccountForStaffBody, ErasureBody
 from services.pages.backend import Refusal, Reply
@@ -40,14 +41,15 @@ async def show_customers(visit: Visit) -> View:
 
 
 async def show_customer(visit: Visit) -> View:
-    account, orders = await asyncio.gather(
+    account, credit, orders = await asyncio.gather(
         visit.users.get(_path(visit), AccountForStaffBody),
+        visit.users.get(_path(visit, "/credit"), CreditBody),
         visit.optional(
             visit.orders,
             visit.orders.get("/v1/orders", paging.Page[OrderBody], user_id=visit.part("id"), limit=_ORDERS_SHOWN),
         ),
     )
-    return View("staff/customer.html", account=account, orders=orders, roles=_roles(visit))
+    return View("staff/customer.html", account=account, balances=credit.balances, orders=orders, roles=_roles(visit))
 
 
 def _roles(visit: Visit) -> list[tuple[str, str]]:

@@ -190,6 +190,8 @@ class BooksPass:
                 CHARGE_UNKNOWN, key, f"a charge at {payment.provider}", f"{charge.id} at another provider"
             )
             return
+        if entry.user_id not in (0, payment.user_id):
+            self._findings.add(CHARGE_UNKNOWN, key, f"a charge of user {payment.user_id}", f"user {entry.user_id}")
         may_be_late = payment.state in ("voided", "failed") and payment.flow in ("redirect", "qr")
         if may_be_late and 0 < charge.captured == charge.refunded:  # staff have refunded it at the provider
             return
@@ -235,6 +237,8 @@ class BooksPass:
             self._findings.add(REFUND_UNKNOWN, key, "a refund of the order", "no refund")
             return
         payment = order.payments.get(attempt)
+        if payment is not None and entry.user_id not in (0, payment.user_id):
+            self._findings.add(REFUND_UNKNOWN, key, f"a refund to user {payment.user_id}", f"user {entry.user_id}")
         states = _ON_BOOKS.get(refund.state, (refund.state,))
         expected = (refund.amount, refund.currency, payment.charge if payment is not None else "")
         if (entry.amount, entry.currency, entry.charge_id) != expected or entry.status not in states:

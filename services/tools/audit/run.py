@@ -23,6 +23,7 @@ from services.tools.audit.audit_logs import check_log
 from services.tools.audit.between_services import acknowledged, check_between
 from services.tools.audit.books import BooksPass
 from services.tools.audit.clear_records import check_encrypted
+from services.tools.audit.credit import CreditBooks, check_ledger
 from services.tools.audit.findings import CODES, Findings, Violation
 from services.tools.audit.notes import check_notes
 from services.tools.audit.orders import OrderPass
@@ -102,7 +103,8 @@ async def _run(
         await view.expect(_SCANNED)
     jobs = await missing_jobs.read_jobs(view)
     await missing_jobs.check_rounds(view, jobs)
-    over_orders = OrderPass(view, jobs, [name for one in books for name in one.method.names_on_books])
+    all_books = [*books, CreditBooks(View(store_of_users, 0, findings))]
+    over_orders = OrderPass(view, jobs, [name for one in all_books for name in one.method.names_on_books])
     await over_orders.run()
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
     checked["notes"] = await check_notes(view, jobs)
@@ -114,10 +116,11 @@ async def _run(
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
     checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])
     checked |= await check_between(view, users, sent, jobs)
+    checked["accounts with credit"] = await check_ledger(users)
     await check_encrypted(views)
     checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
     unsettled = 0
-    for names, one in {one.method.names_on_books: one for one in books}.items():
+    for names, one in {one.method.names_on_books: one for one in all_books}.items():
         charged = [payment for name in names for payment in over_orders.charged[name]]
         refunded = [refund for name in names for refund in over_orders.refunded[name]]
         over_books = BooksPass(store, one, findings, charged, refunded)

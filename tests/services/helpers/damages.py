@@ -865,6 +865,19 @@ async def an_account_that_is_not_encrypted(it: Damaged) -> str:
     return "users/user/8"
 
 
+@damage("credit_conserved")
+async def store_credit_that_nobody_granted(it: Damaged) -> str:
+    await it.put("users/credit/8", {"v": 1, "balances": {"EUR": {"available": 0, "held": 1}}})
+    return "users/credit/8"
+
+
+@damage("credit_statement")
+async def a_statement_without_its_first_line(it: Damaged) -> str:
+    line = {"number": 2, "operation": "grant", "key": "1:1:refund", "amount": 1, "available": 1, "created_ms": 0}
+    await it.put(key := f"users/credit-entry/8/{2:016d}", {"v": 1, "currency": "EUR", **line})
+    return key
+
+
 @damage("return_index")
 async def a_return_that_nobody_sees(it: Damaged) -> str:
     return await it.delete(f"orders/open-return/decision/{LARGEST - it.orders['returned']:016d}")

@@ -20,6 +20,7 @@ from services.orders.app import Settings
 from services.orders.job_handlers import OrderJobs
 from services.orders.order.records import decode_order, order_key
 from services.orders.payments.adapters.by_hand import BankTransfer, CashOnDelivery
+from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE, SandboxProvider
 from services.orders.payments.loading import OpenProvider
 from services.orders.payments.provider import Ability, Method, Provider
@@ -35,7 +36,7 @@ from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program
 from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, psp_options
-from tests.services.helpers.shop import Person, Shop
+from tests.services.helpers.shop import CREDIT_SECRETS, Person, Shop
 
 ADDRESS = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
 
@@ -56,6 +57,7 @@ class PaidShop:
         webhooks: bool = True,
         with_users: bool = False,
         all_methods: bool = False,
+        with_credit: bool = False,
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
@@ -67,6 +69,8 @@ class PaidShop:
         if all_methods:
             self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
             self._others += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]
+        if with_credit:
+            self._others.append(self.open_credit)
         self._stack = AsyncExitStack()
         self._working: list[asyncio.Task[None]] = []
 
@@ -110,6 +114,9 @@ class PaidShop:
         return SandboxProvider(
             session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=0.5, method=method
         )
+
+    def open_credit(self, session: aiohttp.ClientSession) -> StoreCredit:
+        return StoreCredit(session, str(self.shop.users.make_url("")), CREDIT_SECRETS.copy)
 
     def capture_separately(self) -> None:
         """From now on, the provider does not declare that it can capture at once."""

@@ -168,6 +168,7 @@ PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
     },
     "events.md": {},
     "prices.md": {},
+    "store-credit.md": {},
     "pages.md": {"options": lambda: options("pages")},
 }
 

@@ -51,6 +51,7 @@ from tests.services.helpers.programs import as_program
 
 PASSWORD = "correct horse battery staple"
 _EVENTS_SECRET = new_secret()
+CREDIT_SECRETS = [new_secret()]
 _numbers = itertools.count(1)
 
 
@@ -159,6 +160,7 @@ class Shop:
             mailer=self.outbox,
             allowance=allowance,
             subscribers=(subscriber,) if tells_orders else (),
+            credit_secrets=CREDIT_SECRETS.copy,
             clock_ms=self.clock.now_ms,
         )
         self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))

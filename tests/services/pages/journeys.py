@@ -208,7 +208,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     of_customer = {
         "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returning}", "unpaid-order": addresses["unpaid"],
         "account": "/account", "addresses": "/account/addresses", "address": address, "settings": "/account/settings",
-        "data": "/account/data",
+        "data": "/account/data", "credit": "/account/credit",
     }  # fmt: skip
     of_staff = {
         "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returning}",

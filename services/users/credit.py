@@ -1,0 +1,226 @@
+"""The ledger of store credit. Only requests of the order service change it (`api_credit.py`).
+
+| key, after `users/` | value |
+|---|---|
+| `credit/{user}` | `CreditAccount`: the balances |
+| `credit-entry/{user}/{number}` | `CreditEntry`: a line of the statement |
+| `credit-hold/{order}:{attempt}` | `Hold`: the credit of one payment |
+| `credit-receipt/{key}` | `Receipt`: a request and its result |
+
+Rules
+1. One transaction writes the effect of a request and its receipt. Receipts are never deleted. So a request has its
+   effect once, however often and however late it comes. A refusal has a receipt too.
+2. If a hold is released before it arrives, its key gets the refusal `released`.
+3. A hold is captured once, and that frees its rest. It never lapses: only the order service knows whether it is needed.
+4. An erased account gets no grant and no refund, because nobody could spend them. Its holds still end as usual.
+5. The records are bookkeeping, and name a person only by id. So they outlive an erasure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.credit import (
+    CREDIT_MAX,
+    BalanceBody,
+    CreditBody,
+    CreditEntryBody,
+    CreditOperation,
+    CreditRefusal,
+    CreditRequest,
+    CreditResult,
+    Hold,
+)
+from services.shared.problems import Problem
+from services.shared.store.records import body_of, encode
+from services.shared.web.paging import Page, PageQuery, page_of
+from services.users.records import user_key
+
+ACCOUNTS: Final = b"users/credit/"
+ENTRIES: Final = b"users/credit-entry/"
+HOLDS: Final = b"users/credit-hold/"
+RECEIPTS: Final = b"users/credit-receipt/"
+
+_WORD_IN_KEY: Final = {
+    CreditOperation.HOLD: "authorise",
+    CreditOperation.CAPTURE: "capture",
+    CreditOperation.RELEASE: "void",
+    CreditOperation.REFUND: "refund",
+    CreditOperation.GRANT: "refund",
+}
+T = TypeVar("T")
+
+
+class Balance(Struct, frozen=True):
+    available: int = 0
+    held: int = 0
+
+
+class CreditAccount(Struct, frozen=True, tag_field="v", tag=1):
+    """The balances of a user by currency, and the number of lines in the statement."""
+
+    balances: dict[str, Balance] = {}
+    entries: int = 0
+
+
+class CreditEntry(Struct, frozen=True, tag_field="v", tag=1):
+    """The request with `key` has changed the available credit by `amount`. It was `available` after that."""
+
+    number: int
+    operation: CreditOperation
+    key: str
+    amount: int
+    currency: str
+    available: int
+    created_ms: int
+
+
+class Receipt(Struct, frozen=True, tag_field="v", tag=1):
+    """A request that has arrived. Without a `refusal` it has taken effect."""
+
+    request: CreditRequest
+    refusal: CreditRefusal | None = None
+
+
+class _Standing(Struct, frozen=True):
+    """The field of an account that the ledger needs. It is not encrypted."""
+
+    is_blocked: bool = False
+
+
+class CreditLedger:
+    """The store credit of all accounts. Make one per process."""
+
+    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int]) -> None:
+        self._store = store
+        self._clock_ms = clock_ms
+
+    async def balances(self, user_id: int) -> CreditBody:
+        """Return the credit of a user."""
+        record = await self._store.get(_account_key(user_id))
+        account = msgspec.json.decode(record.value, type=CreditAccount) if record is not None else CreditAccount()
+        return CreditBody(
+            [BalanceBody(name, one.available, one.held) for name, one in sorted(account.balances.items())]
+        )
+
+    async def statement(self, user_id: int, query: PageQuery) -> Page[CreditEntryBody]:
+        """Return a page of a user's statement, the newest line first. Raises `Problem` `invalid_parameter`."""
+        page = await page_of(self._store, _entries_of(user_id), query, reverse=True)
+        entries = (msgspec.json.decode(record.value, type=CreditEntry) for record in page.data)
+        return page.showing(body_of(CreditEntryBody, one, order_id=int(one.key.partition(":")[0])) for one in entries)
+
+    async def answer(self, request: CreditRequest) -> CreditResult:
+        """Carry out a request, unless its key has a result already. Return the result. Raises `Problem`
+        `invalid_body`."""
+        _check(request)
+        hold_key = HOLDS + _payment_of(request).encode()
+
+        async def body(txn: kvstore.Transaction) -> CreditResult:
+            receipt = await _read(txn, RECEIPTS + request.key.encode(), Receipt)
+            hold = await _read(txn, hold_key, Hold)
+            if receipt is not None:
+                is_other = request.operation is not None and request != receipt.request
+                refusal = receipt.refusal or (CreditRefusal.KEY_REUSED if is_other else None)
+                return CreditResult(refusal is None, refusal, hold)
+            if request.operation is None:
+                return CreditResult(False, None, hold)
+            outcome = await self._carry_out(txn, request, hold)
+            refusal = outcome if isinstance(outcome, CreditRefusal) else None
+            if isinstance(outcome, Hold):
+                txn.put(hold_key, encode(hold := outcome))
+            txn.put(RECEIPTS + request.key.encode(), encode(Receipt(request, refusal)))
+            return CreditResult(refusal is None, refusal, hold)
+
+        return await self._store.run_transaction(body)
+
+    async def _carry_out(
+        self, txn: kvstore.Transaction, request: CreditRequest, hold: Hold | None
+    ) -> CreditRefusal | Hold | None:
+        """Change the balance within `txn`. Return the refusal, or the hold if it has changed."""
+        operation, amount = request.operation, request.amount
+        if operation is CreditOperation.GRANT:
+            return await self._move(txn, request, request.user_id, request.currency, amount, 0)
+        if operation is CreditOperation.HOLD:
+            new = Hold(request.user_id, amount, request.currency)
+            return await self._move(txn, request, new.user_id, new.currency, -amount, amount) or new
+        if hold is None:
+            if operation is not CreditOperation.RELEASE:
+                return CreditRefusal.NO_HOLD
+            late = CreditRequest(f"{_payment_of(request)}:authorise")
+            if await txn.get(RECEIPTS + late.key.encode()) is None:
+                txn.put(RECEIPTS + late.key.encode(), encode(Receipt(late, CreditRefusal.RELEASED)))
+            return None
+        if hold.is_released:
+            return None if operation is CreditOperation.RELEASE else CreditRefusal.RELEASED
+        if operation is CreditOperation.REFUND:
+            if request.currency != hold.currency or amount > hold.captured - hold.refunded:
+                return CreditRefusal.NOT_ENOUGH
+            changed, available, held = replace(hold, refunded=hold.refunded + amount), amount, 0
+        elif hold.captured:
+            return CreditRefusal.CAPTURED
+        elif operation is CreditOperation.RELEASE:
+            changed, available, held = replace(hold, is_released=True), hold.amount, -hold.amount
+        elif request.currency != hold.currency or amount > hold.amount:
+            return CreditRefusal.NOT_ENOUGH
+        else:
+            changed, available, held = replace(hold, captured=amount), hold.amount - amount, -hold.amount
+        return await self._move(txn, request, hold.user_id, hold.currency, available, held) or changed
+
+    async def _move(
+        self, txn: kvstore.Transaction, request: CreditRequest, user_id: int, currency: str, available: int, held: int
+    ) -> CreditRefusal | None:
+        """Add `available` and `held` to a balance, and write the line of the statement. Or return why not."""
+        operation = request.operation
+        assert operation is not None
+        if operation not in (CreditOperation.CAPTURE, CreditOperation.RELEASE):
+            standing = await _read(txn, user_key(user_id), _Standing)
+            if standing is None:
+                return CreditRefusal.NO_ACCOUNT
+            if standing.is_blocked and operation is CreditOperation.HOLD:
+                return CreditRefusal.ACCOUNT_BLOCKED
+        account = await _read(txn, _account_key(user_id), CreditAccount) or CreditAccount()
+        before = account.balances.get(currency, Balance())
+        after = Balance(before.available + available, before.held + held)
+        if after.available < 0:
+            return CreditRefusal.NOT_ENOUGH
+        if after.available + after.held > CREDIT_MAX:
+            return CreditRefusal.TOO_MUCH
+        number = account.entries + bool(available)
+        if available:
+            entry = CreditEntry(number, operation, request.key, available, currency, after.available, self._clock_ms())
+            txn.put(b"%b%016d" % (_entries_of(user_id), number), encode(entry))
+        txn.put(_account_key(user_id), encode(CreditAccount({**account.balances, currency: after}, number)))
+        return None
+
+
+def _check(request: CreditRequest) -> None:
+    """Raise `Problem` `invalid_body` if the key or the amount does not fit the operation."""
+    if request.operation is None:
+        return
+    word = request.key.rpartition(":")[2].partition("-")[0]
+    has_money = request.amount > 0 and bool(request.currency)
+    if word != _WORD_IN_KEY[request.operation] or has_money is (request.operation is CreditOperation.RELEASE):
+        raise Problem("invalid_body", f"The key or the amount does not fit the operation {request.operation}")
+
+
+async def _read(txn: kvstore.Transaction, key: bytes, kind: type[T]) -> T | None:
+    record = await txn.get(key)
+    return msgspec.json.decode(record.value, type=kind) if record is not None else None
+
+
+def _payment_of(request: CreditRequest) -> str:
+    return request.key.rpartition(":")[0]
+
+
+def _account_key(user_id: int) -> bytes:
+    return b"%b%d" % (ACCOUNTS, user_id)
+
+
+def _entries_of(user_id: int) -> bytes:
+    return b"%b%d/" % (ENTRIES, user_id)
