@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import segno
 from aiohttp import web
 
+from services.contracts import credit
 from services.contracts.orders import OrderBody, PaymentBody, PaymentFlow, PaymentMethodBody
 from services.contracts.states import OrderState, PaymentState
 from services.pages.backend import Refusal
@@ -55,9 +56,19 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str) -> list[Way]:
         title = text(one.title) if one.title in PAYMENT_TITLES else one.title
         if one.provider == _SANDBOX:
             ways += [Way(f"{_SANDBOX}:{token}", f"{title} •••• {end}", text(does)) for token, end, does in _TEST_CARDS]
+        elif one.provider == credit.PROVIDER and not await _has_credit(visit, amount, currency):
+            continue
         elif one.flow is not PaymentFlow.TOKEN and (visit.user is not None or one.flow is not PaymentFlow.ACCOUNT):
             ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow])))
     return ways
+
+
+async def _has_credit(visit: Visit, amount: int, currency: str) -> bool:
+    """Return whether the visitor's store credit covers an amount. False if the user service is away."""
+    if visit.user is None:
+        return False
+    found = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
+    return found is not None and any(one.currency == currency and one.available >= amount for one in found.balances)
 
 
 def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:

@@ -35,7 +35,7 @@ REDIS: Final = "redis"  # the access key of `kvstore redis`
 DEMO: Final = "demo"  # its name in the Procfile
 # For the order service and its worker, unless the environment has these variables.
 _WAYS_TO_PAY: Final = {
-    "PAYMENT_PROVIDERS": "sandbox sandbox_page sandbox_qr bank_transfer cash_on_delivery",
+    "PAYMENT_PROVIDERS": "sandbox sandbox_page sandbox_qr bank_transfer cash_on_delivery store_credit",
     "BANK_TRANSFER_INSTRUCTIONS": "kvstore shop (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
 }
 _LINES_SHOWN: Final = 6  # the last lines of the log of a process that ended by itself
