@@ -73,6 +73,7 @@ class Shop:
         self._cluster.secret = secret
         # Few customers place all orders, so they get no daily limit.
         options = ["--port", str(setup.port), "--no-access-log", "--customer-kib-per-day", "0", "--users-url", ""]
+        options += ["--declined-cards", "1000000"]  # they have many cards open at once, and these are still counted
         service = self._run("orders", *options)
         workers = [self._run("worker") for _ in range(setup.workers)]
         wait_ready(service, f"http://127.0.0.1:{setup.port}", "listening", processes=1)

@@ -1,16 +1,21 @@
 """A postal address as clients send it, for an account or for an order.
 
 Addresses differ between countries. Many countries have no postal codes, and many houses have no number. So only a name,
-one line, a city and a country are required. `checked_address` checks the rest, and returns the address as it is stored:
-the postal code in ASCII, the phone number with its country code.
+one line, a city and a country are required everywhere. `checked_address` checks the rest, and returns the address as it
+is stored: the postal code in ASCII, the phone number with its country code.
+
+The rules of each country come from `google-i18n-address`: whether it needs a postal code and a region, and the form of
+the code. Its lists of cities are not used. They have gaps, and a gap would turn a customer away.
 """
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from typing import Annotated, Final
+from functools import cache
+from typing import Annotated, Final, NamedTuple
 
+import i18naddress
 import msgspec
 import phonenumbers
 from babel import Locale
@@ -31,6 +36,8 @@ _Optional = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL)]
 _POSTAL_CODE: Final = re.compile(r"[A-Za-z0-9 -]*")
 # Copied texts have dashes for a hyphen. Japanese keyboards type a minus, or the mark of a long vowel.
 _HYPHENS: Final = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2014\u2015\u2212\u30fc", "-"))
+# These countries have few regions, and their names do not change. Elsewhere people spell them in too many ways.
+_REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
 
 
 class PostalAddress(Struct, frozen=True):
@@ -66,11 +73,11 @@ class AddressInput(RequestBody, frozen=True):
         Meta(
             max_length=20,
             pattern=_OPTIONAL,
-            description="Letters, digits, spaces and hyphens. Empty if the country has no postal codes.",
+            description="Letters, digits, spaces and hyphens. Required if the country's post needs it.",
             examples=["WC2A 2JR"],
         ),
     ] = ""
-    region: _Optional = ""
+    region: Annotated[_Optional, Meta(description="The state or province. Some countries need it.")] = ""
     phone: Annotated[
         str,
         Meta(
@@ -87,12 +94,48 @@ def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
     error messages. Raises `Problem` `invalid_body`."""
     if given.country not in COUNTRIES:
         raise field_problem(f"{pointer}/country", "invalid_value", "This is not a country of ISO 3166-1")
-    if not (given.postal_code or given.phone):
-        return given
-    return msgspec.structs.replace(
-        given,
-        postal_code=_postal_code(given.postal_code, f"{pointer}/postal_code"),
-        phone=_phone(given.phone, given.country, f"{pointer}/phone"),
+    country, rules = given.country, _rules_of(given.country)
+    phone = given.phone and _phone(given.phone, country, f"{pointer}/phone")
+    code = given.postal_code
+    if not (rules.form and rules.form.fullmatch(code)):  # most codes are typed as they are stored
+        code = _postal_code(code, f"{pointer}/postal_code")
+        if rules.needs_code and not code:
+            raise field_problem(f"{pointer}/postal_code", "missing", f"An address in {country} needs a postal code")
+        if code and rules.form and not rules.form.fullmatch(code):
+            detail = f"A postal code of {country} looks like {rules.example}"
+            raise field_problem(f"{pointer}/postal_code", "invalid_postal_code", detail)
+    if rules.needs_region and not given.region.strip():
+        raise field_problem(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
+    if rules.regions and given.region.strip().casefold() not in rules.regions:
+        detail = f"This is not a state or province of {country}: give its name or its short form"
+        raise field_problem(f"{pointer}/region", "invalid_region", detail)
+    return msgspec.structs.replace(given, postal_code=code, phone=phone)
+
+
+class _Rules(NamedTuple):
+    """The rules of one country. `form` is that of its postal codes. If `regions` is empty, any region is taken."""
+
+    needs_code: bool
+    form: re.Pattern[str] | None
+    example: str
+    needs_region: bool
+    regions: frozenset[str]
+
+
+@cache  # the library reads a file for each call. There are some 250 countries
+def _rules_of(country: str) -> _Rules:
+    try:
+        rules = i18naddress.get_validation_rules({"country_code": country})
+    except ValueError:  # the library does not know the country
+        return _Rules(False, None, "", False, frozenset())
+    forms = [re.compile(one.pattern, re.ASCII | re.IGNORECASE) for one in rules.postal_code_matchers]
+    regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
+    return _Rules(
+        "postal_code" in rules.required_fields,
+        next(iter(forms), None),
+        next(iter(rules.postal_code_examples), ""),
+        "country_area" in rules.required_fields,
+        frozenset(name.casefold() for names in regions for name in names),
     )
 
 

@@ -17,11 +17,18 @@ from services.contracts.states import (
     ReturnState,
     ShipmentState,
 )
-from services.shared.store.ids import Timestamp
+from services.shared.store.ids import ID_MAX, Timestamp
 
 # The products in an order, a cart or a command. 99 % of a wholesaler's orders have fewer. One transaction changes all
 # lines of an order. A line needs three of its 1,024 operations, and the rest of a change needs fewer than 50.
 LINES_MAX: Final = 250
+# The `user_id` of a guest's order. Accounts get such ids only in the year 2094.
+GUEST_IDS: Final = range(ID_MAX + 1 - 2**24, ID_MAX + 1)
+
+
+def is_guest(user_id: int) -> bool:
+    """Return whether the `user_id` of an order is that of a guest. It names no person: guests may share it."""
+    return user_id in GUEST_IDS
 
 
 class CaptureMode(StrEnum):
@@ -128,6 +135,24 @@ class OrderBody(Struct, frozen=True):
     quote: Quote
 
 
+class GuestOrderBody(Struct, frozen=True):
+    """The order of a guest. `token` is a bearer token for the customer's endpoints of this one order."""
+
+    order: OrderBody
+    token: str
+
+
+class ContactBody(Struct, frozen=True):
+    """All personal data of an order. `email` and `language` are those for its mails. If `bill_to` is null, the invoice
+    has the delivery address."""
+
+    order_id: int
+    email: str | None
+    language: str | None
+    ship_to: PostalAddress
+    bill_to: PostalAddress | None
+
+
 class OrderTotalBody(Struct, frozen=True):
     """An order with only its owner and its total, in minor units."""
 
@@ -168,6 +193,11 @@ class PaymentFlow(StrEnum):
     def is_by_hand(self) -> bool:
         """Whether staff record the money that comes and goes, because no provider tells of it."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
+
+    @property
+    def needs_account(self) -> bool:
+        """Whether guests cannot pay in this way. With cash on delivery, a stranger could have all stock sent away."""
+        return self in (PaymentFlow.ACCOUNT, PaymentFlow.ON_DELIVERY)
 
     @property
     def may_arrive_late(self) -> bool:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from functools import partial
+from typing import Annotated, Final
 
 from aiohttp import web
 from msgspec import UNSET, Meta
 from msgspec.json import Decoder
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.carts import QuoteProblem
+from services.contracts.emails import mailbox_of
 from services.contracts.orders import (
     LINES_MAX,
+    ContactBody,
     EventBody,
+    GuestOrderBody,
     LineItem,
     OrderBody,
     OrderTotalBody,
@@ -24,11 +28,13 @@ from services.contracts.orders import (
 )
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.actions import overview_of
-from services.orders.checkout.placement import LineItemInput, OrderInput, OrderPlacement
+from services.orders.checkout.placement import GuestOrderInput, LineItemInput, OrderInput, OrderPlacement
+from services.orders.erasure import forget_guest
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.bodies import event_of, order_body, order_of, paid_body
+from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore, may_see, no_order
 from services.orders.order.records import (
@@ -43,10 +49,12 @@ from services.orders.order.records import (
     first_events,
     order_key,
     part_key,
+    user_orders_of,
 )
 from services.orders.payments.api import WaitQuery
 from services.orders.payments.results import PaymentResults
 from services.orders.prices.pricing import Asker
+from services.orders.staff.notes import forget_notes
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
 from services.orders.staff.statistics import StatisticsQuery, read_statistics
 from services.shared.problems import Problem, field_problem
@@ -62,9 +70,15 @@ from services.shared.web.client_addresses import client_address
 from services.shared.web.endpoints import Access, Call, EventStream, get, post
 from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page, PageQuery, page_of
+from services.shared.web.tokens import Role
 
 LineItems = Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
 _decode_body = Decoder(OrderBody).decode
+_OF_PLACING: Final = (
+    "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
+    "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
+    "amount_too_small", "too_many_declines", "payment_needs_account", *QuoteProblem,
+)  # fmt: skip
 
 
 class CancelInput(RequestBody, frozen=True):
@@ -110,12 +124,8 @@ class OrderEndpoints:
         {201: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        problems=(
-            "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
-            "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "not_found", "cart_ordered",
-            "cart_changed", "cart_empty", "forbidden", "payment_method_unavailable", "amount_too_small", *QuoteProblem,
-        ),
-    )  # fmt: skip
+        problems=(*_OF_PLACING, "not_found", "cart_ordered", "cart_changed", "cart_empty"),
+    )
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Answer:
         """Place an order
 
@@ -129,17 +139,45 @@ class OrderEndpoints:
         repeated request shows it as it is by that time. If the order is still `pending_payment`, read the payment: it
         has failed, needs the customer, or takes longer. The order stays, and can be paid with another card.
         """
-        if body.payment is not UNSET:
-            body.payment.check_allowed(call.caller)
-            if query.wait:
-                return await self._place_and_wait(call, body, query.wait)
-        return await self._placement.place(call.command, _buyer(call, body), body)
+        return await self._place(call, call.caller.user_id, body, query.wait)
 
-    async def _place_and_wait(self, call: Call, body: OrderInput, wait_s: int) -> Answer:
-        user_id = call.caller.user_id
-        await self._results.begin()
-        answer = await self._placement.place(call.command, _buyer(call, body), body)
+    @post("/v1/guest-orders", {201: GuestOrderBody}, reads_token=False, idempotent=True, problems=_OF_PLACING)
+    async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Answer:
+        """Place an order without an account
+
+        This works like `POST /v1/orders`. The `token` of the answer is a bearer token for this one order. With it the
+        guest can do all that a customer can do under `/v1/orders/{id}`, for two years. Keep it secret, and also the
+        Idempotency-Key: it must have at least 16 random characters.
+
+        The limits for a customer count for all guests at one network address together. Guests cannot pay cash on
+        delivery or with store credit, and cannot use a coupon that has a limit for each customer.
+        """
+        email = body.checked_contact().email
+        user_id = await network_number(self._personal, client_address(call.request))
+        # An address of this machine may be that of a proxy. Then all guests of the shop would count as one.
+        user_id = user_id or await guest_number(self._personal, mailbox_of(email))
+        call.count_change(user_id, Role.CUSTOMER)
+        answer = await self._place(call, user_id, body, query.wait)
         if answer.status != 201:
+            return answer
+        order = _decode_body(answer.body)  # a repeated request may come from another address than the first
+        token = await signed_token(self._personal, order.id, order.user_id)
+        return replace(answer, body=encode(GuestOrderBody(order, token)))
+
+    async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Answer:
+        how = body.payment
+        has_card = how is not UNSET and bool(how.token)
+        # The network address costs time, so it is read only if a limit needs it.
+        address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
+        buyer = Asker(user_id, address, await network_number(self._personal, address) if has_card else 0)
+        place = partial(self._placement.place, call.command, buyer, body)
+        if how is UNSET:
+            return await place()
+        how.check_allowed(call.caller_if_any)
+        if wait_s:
+            await self._results.begin()
+        answer = await (self._results.with_card(user_id, buyer.network, place) if has_card else place())
+        if not wait_s or answer.status != 201:
             return answer
         placed = _decode_body(answer.body)
         if not placed.total:
@@ -149,10 +187,11 @@ class OrderEndpoints:
         try:
             found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, is_new=is_new)
             shown = paid_body(placed, found[0]) if found is not None and is_new else None
-            shown = shown or order_body((await self._order(call, placed.id))[0])
+            if shown is None and (record := await self._store.get(order_key(placed.id))) is not None:
+                shown = order_body(decode_order(record.value))
         except kvstore.KvError:  # an error would tell the client that nothing has changed, and it might pay again
             return answer
-        return replace(answer, body=shown)
+        return replace(answer, body=shown or answer.body)
 
     @get("/v1/orders", {200: Page[OrderBody]}, access=Access.SIGNED_IN, problems=("forbidden",))
     async def list_orders(self, call: Call, query: OrderQuery) -> web.Response:
@@ -270,7 +309,9 @@ class OrderEndpoints:
         This is possible until something is shipped, and again if a parcel was lost or came back. If the order's quote
         has a country, the address must be in it: tax and shipping were calculated for it.
         """
-        ship_to = body_of(ShipTo, checked_address(body))
+        address = asdict(checked_address(body))
+        before = await read_ship_to(self._store, id)  # its contact and billing address stay, and never change
+        ship_to = ShipTo(**address) if before is None else replace(before, **address)
         stored = await self._personal.encode(ship_to, SHOP)
 
         def change(draft: Draft) -> Answer:
@@ -281,6 +322,56 @@ class OrderEndpoints:
             return Answer(200, encode(_shown(ship_to)), is_personal=True)
 
         return await self._orders.change(call.command, call.caller, id, change)
+
+    @get("/v1/orders/{id}/contact", {200: ContactBody}, access=Access.SIGNED_IN)
+    async def read_contact(self, call: Call, id: Id) -> web.Response:
+        """Read the email and the addresses of an order
+
+        This is all personal data that the customer gave with the order. If the order has none, or if it was erased,
+        the answer is 404.
+        """
+        order, _ = await self._order(call, id)
+        found = await read_ship_to(self._store, id)
+        if found is None:
+            raise Problem("not_found", "The order has no address and no contact")
+        if order.user_id != call.caller.user_id:
+            await self._audit.record_view(call.staff, order.user_id)
+        return json_response(encode(_contact(id, found)))
+
+    @get("/v1/order-contacts", {200: Page[ContactBody]}, access=Access.SIGNED_IN)
+    async def list_contacts(self, call: Call, query: PageQuery) -> web.Response:
+        """List the emails and addresses of your orders
+
+        This is for an export of your data. The newest order comes first. Orders without an address are left out, so a
+        page may be empty though more follow.
+        """
+        page = await page_of(self._store, user_orders_of(call.caller.user_id), query)
+        ids = [int(record.key.rpartition(b"/")[2]) for record in page.data]
+        records = await read_keys(self._store, [*map(address_key, ids)]) if ids else ()
+        found = [
+            _contact(order_id, await self._personal.decode(ShipTo, record.value))
+            for order_id, record in zip(ids, records, strict=True)
+            if record is not None
+        ]
+        return json_response(encode(page.showing(found)))
+
+    @post(
+        "/v1/orders/{id}/erase-contact",
+        {200: OrderBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def erase_contact(self, call: Call, id: Id) -> Answer:
+        """Erase the email and the addresses of a guest's order
+
+        This is possible when the order is completed, cancelled or expired. The notes of staff on it are erased too,
+        and it gets no more mails. The orders of an account are erased with the account.
+        """
+        answer = await self._orders.change(call.command, call.caller, id, forget_guest)
+        if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
+            await forget_notes(self._store, [id])
+        return answer
 
     @post("/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True)
     async def attend_order(self, call: Call, id: Id) -> Answer:
@@ -344,10 +435,10 @@ def _has_result(payment: Payment, _: int) -> bool:
     return payment.state not in AT_THE_PROVIDER
 
 
+def _contact(order_id: int, found: ShipTo) -> ContactBody:
+    ship_to = body_of(PostalAddress, found)
+    return ContactBody(order_id, found.email or None, found.language or None, ship_to, found.bill_to)
+
+
 def _shown(ship_to: ShipTo | None) -> PostalAddress | None:
     return body_of(PostalAddress, ship_to) if ship_to is not None else None
-
-
-def _buyer(call: Call, body: OrderInput) -> Asker:
-    """Return who places the order. The network address costs time, and only a coupon needs it."""
-    return Asker(call.caller.user_id, "" if body.coupon is UNSET else client_address(call.request))

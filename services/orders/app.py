@@ -29,9 +29,11 @@ from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment.api import FulfilmentEndpoints
+from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
+from services.orders.payments.declines import Declines
 from services.orders.payments.loading import OpenProvider, open_sandbox
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.results import PaymentResults
@@ -47,6 +49,7 @@ from services.shared.events.sending import Networks
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.shared.web.app import METRICS, new_app
 from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
@@ -64,7 +67,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     """The settings of a deployment. Each process calls each of `providers` once, with its HTTP client. Without an
     `allowance`, customers may have any amount stored. Without a `users_url`, only the public keys in the store verify
     tokens. `users_secrets` returns the secrets that sign the events of the user service.
-    Subscriptions may have internal addresses only in `webhook_networks`."""
+    Subscriptions may have internal addresses only in `webhook_networks`. `declined_cards` is the limit of a customer
+    in an hour, or 0 for none."""
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
@@ -73,6 +77,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     limits: Limits = Limits()
     allowance: Allowance | None = None
     webhook_networks: Networks = ()
+    declined_cards: int = 0
 
 
 def create_app(
@@ -95,8 +100,10 @@ def create_app(
         Idempotency(store, Service.ORDERS),
         limit,
         settings.allowance,
+        partial(verify_guest, personal_data(store, Service.ORDERS)),
     )
-    pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store)
+    declines = Declines(settings.declined_cards) if settings.declined_cards else None
+    pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store, declines)
     delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
     api.add(ProductApi(catalogue, ProductSearch(store), pictures), tag="Products")
     api.add(PictureApi(pictures), tag="Products")
@@ -105,7 +112,7 @@ def create_app(
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results), tag="Orders")
-    api.add(PaymentEndpoints(orders, results, methods), tag="Payments and refunds")
+    api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")

@@ -78,6 +78,11 @@ def provider_options(command: F) -> F:
     "--unpaid-pieces", type=click.IntRange(1), default=Limits().unpaid_pieces, show_default=True,
     help="The most pieces of a scarce product that a customer's unpaid orders may hold.",
 )  # fmt: skip
+@click.option(
+    "--declined-cards", type=click.IntRange(0), default=10, show_default=True,
+    help="The most cards of one customer that may be declined in an hour. A network address may have five times as"
+    " many. 0: no limit.",
+)  # fmt: skip
 def main(
     users_url: str,
     providers: tuple[str, ...],
@@ -86,6 +91,7 @@ def main(
     order_pieces: int,
     unpaid_orders: int,
     unpaid_pieces: int,
+    declined_cards: int,
     customer_kib_per_day: int,
     webhook_networks: tuple[IPv4Network | IPv6Network, ...],
     **options: Any,
@@ -120,6 +126,7 @@ def main(
         providers=load_providers(providers, psp_url),
         pay_within_s=pay_within_minutes * 60,
         limits=limits,
+        declined_cards=declined_cards,
         allowance=allowance("orders", customer_kib_per_day),
         webhook_networks=webhook_networks,
     )

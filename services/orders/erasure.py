@@ -20,12 +20,14 @@ from typing import Final
 
 import kvstore
 from kvstore import JobRun
+from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key, decode_order, order_key, user_orders_of
 from services.orders.staff.notes import forget_notes
+from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import read_values
@@ -65,6 +67,15 @@ def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
     if is_last and draft.has_address and draft.order.is_under_way:
         draft.forget_address()
         draft.want_attention(ADDRESS_ERASED)
+
+
+def forget_guest(draft: Draft) -> None:
+    """Delete the contact and the addresses of a guest's order. Raises `Problem` `order_state`."""
+    if not is_guest(draft.order.user_id):
+        raise Problem("order_state", "This order belongs to an account: erase the account")
+    if draft.order.state not in _ENDED:
+        raise Problem("order_state", "The order still needs its address: cancel it, or wait until it has arrived")
+    draft.forget_address()
 
 
 async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:

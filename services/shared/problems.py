@@ -98,6 +98,8 @@ PROBLEMS: dict[str, Kind] = {
     "total_changed": Kind(409, "The total has changed"),
     "payment_in_progress": Kind(409, "Another payment of this order is in progress"),
     "too_many_payments": Kind(409, "The order has too many payment attempts"),
+    "too_many_declines": Kind(429, "Too many cards were declined", retryable=True),
+    "payment_needs_account": Kind(403, "This way to pay is not for guests"),
     "too_many_refunds": Kind(409, "The order has too many refunds"),
     "too_many_notes": Kind(409, "The order has too many notes"),
     "customer_erased": Kind(409, "The account of the order's customer is erased"),

@@ -265,8 +265,8 @@ def shoppers(endpoints: str, users_endpoints: str, as_json: bool, **options: Any
     again, and checks that none is lost. It creates accounts, products and orders, so never run it against a real shop.
     It uses only the store of the user service, to create an account for staff as `create-staff` does.
 
-    The customers share a few accounts. For more than some minutes, start the services with --customer-kib-per-day 0.
-    Otherwise the accounts use up their allowance, and are refused.
+    The customers share a few accounts. For more than some minutes, start the services with --customer-kib-per-day 0,
+    and the order service with --declined-cards 0. Otherwise the accounts reach their limits, and are refused.
     """
     from services.tools.shoppers.command import run_shoppers
     from services.tools.shoppers.simulation import Options

@@ -15,6 +15,7 @@ import msgspec
 import structlog
 
 import kvstore
+from services.contracts.emails import checked_email
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import Ids
@@ -35,7 +36,6 @@ from services.users.credentials import (
     wrong_password,
 )
 from services.users.email_index import email_key, owner_of
-from services.users.emails import checked_email
 from services.users.mail_jobs import NOTICE_PASSWORD, ask_for_mail
 from services.users.passwords import Passwords
 from services.users.public_events import account_created

@@ -32,7 +32,7 @@ Code = Annotated[
 ]
 GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
-Age = Annotated[int, Meta(ge=0, le=150, examples=[36])]
+Age = Annotated[int, Meta(ge=0, le=150, description="0 if it is not known. Nothing depends on it.", examples=[36])]
 MailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the mail.")]
 
 
@@ -40,7 +40,7 @@ class Registration(RequestBody, frozen=True):
     email: Email
     password: NewPassword
     name: PersonName
-    age: Age
+    age: Age = 0
 
 
 class Credentials(RequestBody, frozen=True):

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 import kvstore
+from services.contracts.emails import index_name, normalise_email
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.owners import Service
@@ -16,7 +17,6 @@ from services.shared.store.records import read_keys, record_of, revision_of, wri
 from services.shared.web.client_addresses import counted_address
 from services.users.audit_log import Action
 from services.users.email_index import email_key
-from services.users.emails import index_name, normalise_email
 from services.users.passwords import Passwords
 from services.users.public_events import account_changes
 from services.users.records import (

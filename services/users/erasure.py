@@ -34,6 +34,7 @@ import kvstore
 from kvstore import JobRun
 from services.contracts import events
 from services.contracts.credit import BalanceBody
+from services.contracts.emails import normalise_email
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
@@ -49,7 +50,6 @@ from services.users.audit_log import OPERATOR, Action, ActivityBody, read_activi
 from services.users.credentials import Credentials, read_user, wrong_password
 from services.users.credit import CreditLedger
 from services.users.email_index import email_key, remove_email
-from services.users.emails import normalise_email
 from services.users.records import (
     EVENTS,
     Address,

@@ -31,6 +31,7 @@ from msgspec import Struct
 
 import kvstore
 from kvstore import Again, Job, JobRun
+from services.contracts.emails import email_or_none, mailbox_of
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
@@ -38,7 +39,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
 from services.shared.work import jobs
-from services.users.emails import email_or_none, mailbox_of
 from services.users.mailers import Mail, Mailer, send
 from services.users.records import (
     EmailChange,

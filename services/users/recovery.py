@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 import kvstore
+from services.contracts.emails import checked_email, index_name, mailbox_of, normalise_email
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import parse_id
@@ -38,7 +39,6 @@ from services.users.credentials import (
     wrong_password,
 )
 from services.users.email_index import email_key, find_account, owner_of, remove_email
-from services.users.emails import checked_email, index_name, mailbox_of, normalise_email
 from services.users.mail_jobs import (
     CONFIRM_EMAIL,
     RESET,

@@ -71,7 +71,8 @@ class Shop:
                 "--store-credit", port=users_port,
             )  # fmt: skip
             of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}", *_PROVIDERS)
-            options = (f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited)
+            options = [f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
+            options.append("--declined-cards=1000")  # an account has the open payments of many customers
             services: dict[str, Process] = {
                 "psp": psp,
                 "users": users,

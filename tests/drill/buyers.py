@@ -74,7 +74,8 @@ class Customer:
         # Ofcom keeps the numbers 020 7946 0000 to 0999 free for such purposes.
         phone = f"+44 20 7946 {secrets.randbelow(1000):04}"
         self.home = {
-            "name": self.name, "line1": f"{number} {secrets.token_hex(4)} Street", "city": "London", "country": "GB",
+            "name": self.name, "line1": f"{number} {secrets.token_hex(4)} Street",
+            "postal_code": "WC2A 2JR", "city": "London", "country": "GB",
             "phone": phone,
         }  # fmt: skip
         self.account = Account(number, self.email, self.password, users, orders, Random(number))

@@ -52,7 +52,7 @@ WHO: Final = ("nobody", *(role.value for role in Role))
 _EMAIL: Final = "ada@example.com"
 _PASSWORD: Final = "correct horse battery staple"
 _SKUS: Final = ("mug-blue", "0", "A")
-_ADDRESS: Final = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
+_ADDRESS: Final = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
 _COUNTED: Final = re.compile(r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)')
 
 

@@ -33,10 +33,11 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 import kvstore
-from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.currencies import amount_text
-from services.contracts.orders import LINES_MAX
+from services.contracts.emails import EMAIL_BYTES_MAX, checked_email
+from services.contracts.orders import LINES_MAX, is_guest
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredProduct
 from services.orders.catalogue.limits import Limits
@@ -103,17 +104,27 @@ class OrderLineInput(LineItemInput, frozen=True):
     ] = ""
 
 
+class ContactInput(RequestBody, frozen=True):
+    """Where the mails about an order go, and their language."""
+
+    email: Annotated[str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"])]
+    language: Annotated[
+        str, Meta(pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z", description="A language tag.", examples=["en"])
+    ] = "en"
+
+
 class OrderInput(RequestBody, frozen=True):
     """An order to place. Send either `lines` or `cart_id`. If several lines have the same product, the order has one
     line for it. Send `cart_version`, `expected_total` and `expected_currency` as the customer saw them: if the cart or
     the total has changed, the order is refused. With `payment`, the order is paid in the same request.
 
-    Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country."""
+    Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country.
+    `contact` and `bill_to` need a `ship_to`. Without `contact`, the order gets no mails."""
 
     bytes_max: ClassVar[int] = LINES_MAX * 1024  # a line with the longest SKU and name has 904 bytes of UTF-8
     schema_adds: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
-        "dependentRequired": {"cart_version": ["cart_id"]},
+        "dependentRequired": {"cart_version": ["cart_id"], "contact": ["ship_to"], "bill_to": ["ship_to"]},
         "examples": [{"lines": [{"sku": "mug-blue", "quantity": 1}]}],
     }
 
@@ -125,6 +136,25 @@ class OrderInput(RequestBody, frozen=True):
     expected_currency: Currency | UnsetType = UNSET
     payment: PaymentInput | UnsetType = UNSET
     coupon: Code | UnsetType = UNSET
+    contact: ContactInput | UnsetType = UNSET
+    bill_to: AddressInput | UnsetType = UNSET
+
+
+class GuestOrderInput(OrderInput, frozen=True):
+    """An order of a guest. It needs `lines`, `ship_to` and `contact`. A guest has no cart in the shop."""
+
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "required": ["lines", "ship_to", "contact"],
+        "not": {"anyOf": [{"required": ["cart_id"]}, {"required": ["cart_version"]}]},
+    }
+
+    def checked_contact(self) -> ContactInput:
+        """Return the contact. Raises `Problem` `invalid_body` if the order lacks something."""
+        if self.lines is UNSET:
+            raise field_problem("/lines", "missing", "A guest has no cart in the shop: send the lines")
+        if self.contact is UNSET:
+            raise field_problem("/contact", "missing", "A guest needs an email, to get the link to the order")
+        return self.contact
 
 
 class RequestedLines(Struct, frozen=True):
@@ -172,8 +202,7 @@ class OrderPlacement:
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
-        if given.ship_to is not UNSET:
-            given = msgspec.structs.replace(given, ship_to=checked_address(given.ship_to, "/ship_to"))
+        personal = _personal_part(given)
         is_first, user_id = True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredProduct] = []
@@ -200,13 +229,13 @@ class OrderPlacement:
                     given = msgspec.structs.replace(given, lines=requested.lines)
                 products, order, payment = await self._price(given, requested, user_id, terms)
             unchanged: list[kvstore.Compare] = []
-            if not all(map(_STOCK_MARGIN, products)):
+            if is_guest(user_id) or not all(map(_STOCK_MARGIN, products)):
                 unchanged = self._unpaid.first_order(order, products)
                 if not unchanged:
                     products, unchanged = await self._unpaid.allow(order, products)
-            ship_to = b""
-            if given.ship_to is not UNSET:
-                ship_to = await self._personal.encode(ShipTo(**msgspec.structs.asdict(given.ship_to)), SHOP)
+            ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
+            if payment is not None and buyer.network:
+                payment = msgspec.structs.replace(payment, network=buyer.network)
             return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged, terms)
 
         return await command.run(self._store, prepare, self._first_answer)
@@ -298,7 +327,7 @@ class OrderPlacement:
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
             goods.append((product, quantity))
         now = now_ms()
-        priced = terms.price(goods, country, now, has_account=True)
+        priced = terms.price(goods, country, now, has_account=not is_guest(user_id))
         total = priced.total
         lines = [
             OrderLine(
@@ -385,6 +414,22 @@ class OrderPlacement:
         body = placed_body(order, order.expires_ms)
         answer = Answer(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
         return Attempt(answer, compare, success, [kvstore.Range(erased)], refused, done)
+
+
+def _personal_part(given: OrderInput) -> ShipTo | None:
+    """Return the checked addresses and contact of an order, if it has any. Raises `Problem` `invalid_body`."""
+    contact, bill_to = given.contact, None
+    if given.ship_to is UNSET:
+        if contact is not UNSET or given.bill_to is not UNSET:
+            raise field_problem("/ship_to", "missing", "An order with a contact or a billing address needs a ship_to")
+        return None
+    ship_to = msgspec.structs.asdict(checked_address(given.ship_to, "/ship_to"))
+    if given.bill_to is not UNSET:
+        bill_to = PostalAddress(**msgspec.structs.asdict(checked_address(given.bill_to, "/bill_to")))
+    if contact is UNSET:
+        return ShipTo(**ship_to, bill_to=bill_to)
+    email = checked_email(contact.email, "/contact/email")
+    return ShipTo(**ship_to, email=email, language=contact.language, bill_to=bill_to)
 
 
 def _check_for_sale(products: Sequence[StoredProduct], requested: RequestedLines) -> None:

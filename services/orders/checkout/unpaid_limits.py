@@ -18,6 +18,9 @@ so two orders at the same time cannot pass together.
 **A first order.** In a sale most customers order only once. So the first small order of a customer is placed without
 reading others: its transaction compares that there are none. That takes only one round trip.
 
+**Guests** count by their network address. Their number of unpaid orders is limited also if the stock is ample. Each
+order holds a use of its coupon and sends a mail, and it costs a stranger nothing.
+
 A product may have its own limit (`customer_limit`), for one order and for all unpaid orders together. It always
 applies, also to orders that cost nothing and so stay unpaid. Without such a limit, free products are not limited.
 """
@@ -32,6 +35,7 @@ import msgspec
 from cachetools import FIFOCache
 
 import kvstore
+from services.contracts.orders import is_guest
 from services.contracts.states import ENDED_EARLY, OrderState
 from services.orders.catalogue.catalogue import Catalogue, StoredProduct
 from services.orders.catalogue.limits import Limits
@@ -117,7 +121,7 @@ class UnpaidLimits:
             is_limited = customer_limit or (order.total and not leaves_enough)
             if is_limited and line.quantity <= on_hand:  # if there is too little stock, the store refuses the order
                 scarce.append(_ScarceLine(line, customer_limit, max(0, (on_hand - reserved) // 2)))
-        if not scarce:
+        if not scarce and not is_guest(order.user_id):
             return looked_at, []
         await self._check(order, scarce, [int(record.key.rpartition(b"/")[2]) for record in recent.records])
         if recent.more:
@@ -136,6 +140,9 @@ class UnpaidLimits:
         # An order that has ended counts for a day or the usual time to pay, also if a transfer may take longer.
         since_ms = new.created_ms - max(_DAY_MS, new.expires_ms - new.created_ms)
         unpaid = [one for one in unpaid if one.created_ms >= since_ms or one.stock is not StockHeld.NONE]
+        if is_guest(new.user_id) and len(unpaid) >= self._limits.unpaid_orders:
+            detail = f"Guests at your network address have {len(unpaid)} recent unpaid orders"
+            raise Problem("unpaid_limit", f"{detail}: pay the open ones, or sign in")
         count = sum(one.total > 0 for one in unpaid)
         if count >= self._limits.unpaid_orders:
             detail = f"You have {count} recent unpaid orders, and {scarce[0].line.sku} is scarce"

@@ -20,6 +20,7 @@ from services.contracts.orders import (
 )
 from services.contracts.states import OrderState
 from services.orders.order.records import EventRecord, Order, OrderLine, Part, Payment, Refund, Return, Shipment
+from services.orders.payments.provider import DeclineCode
 from services.shared.store.ids import timestamp
 from services.shared.store.records import body_of, encode
 
@@ -142,6 +143,8 @@ _PARTS: Final[dict[type[Part], type[Struct]]] = {
 
 
 def part_body(part: Part) -> Struct:
+    if isinstance(part, Payment) and part.failure == DeclineCode.STOLEN_CARD:
+        part = replace(part, failure=DeclineCode.OTHER)  # a thief must not learn which cards were reported
     return body_of(_PARTS[type(part)], part)
 
 

@@ -111,6 +111,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """An order. Every change of an order or of one of its parts also writes this record, and compares its revision. So
     changes of one order follow each other.
 
+    - `user_id`: the account, or the number of a guest (`contacts.py`).
     - `quote`: how `total` came about. It never changes.
     - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
     - `stock`: the number in which the stock of the unshipped pieces counts.
@@ -191,7 +192,14 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
     """The delivery address of an order: a copy of the address that the customer gave. It is encrypted with the shop's
-    key, and not with the customer's: an order that is under way needs its address, also if the account is erased."""
+    key, and not with the customer's: an order that is under way needs its address, also if the account is erased.
+
+    It also has the rest of the order's personal data, so that a sale needs one record for it. `email` and `language`
+    are for the order's mails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address."""
+
+    email: Personal[str] = ""
+    language: str = ""
+    bill_to: Personal[PostalAddress | None] = None
 
 
 class Note(Struct, frozen=True, tag_field="v", tag=1):
@@ -214,6 +222,7 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `has_one_capture`: staff capture later, and the provider releases the rest after the first capture.
     - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
     - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
+    - `network`: the number of the network address from which a card came, or 0 (`declines.py`).
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
     - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
@@ -258,6 +267,7 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     detail: str = ""
     poll_ms: int = 0
     given_twice: int = 0
+    network: int = 0
 
     @property
     def number(self) -> int:

@@ -11,6 +11,7 @@ they come before that answer: the job that sent the request stays until the answ
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Annotated, Final
 
 from aiohttp import web
@@ -21,6 +22,7 @@ from services.contracts.orders import CaptureMode, PaymentBody, PaymentMethodBod
 from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, LIVE, RefundState
 from services.orders.catalogue.search import Currency
 from services.orders.order.bodies import part_body
+from services.orders.order.contacts import network_number
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.order.records import InboxMark, Payment, Refund, decode_payment, decode_refund, inbox_key, part_key
@@ -41,9 +43,11 @@ from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_keys
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
+from services.shared.web.client_addresses import client_address
 from services.shared.web.endpoints import Access, Call, Query, get, post
 from services.shared.web.etags import client_has, etag, tagged_response
 from services.shared.web.in_flight import read_body
@@ -80,9 +84,9 @@ class PaymentInput(RequestBody, frozen=True):
     capture: CaptureMode = CaptureMode.AUTOMATIC
     return_url: ReturnUrl | None = None
 
-    def check_allowed(self, caller: Caller) -> None:
-        """Raise `Problem` `forbidden` if the caller may not pay in this way."""
-        if self.capture is CaptureMode.MANUAL and not caller.is_staff:
+    def check_allowed(self, caller: Caller | None) -> None:
+        """Raise `Problem` `forbidden` if the caller may not pay in this way. None is a guest."""
+        if self.capture is CaptureMode.MANUAL and not (caller and caller.is_staff):
             raise Problem("forbidden", "Only staff may use manual capture")
 
 
@@ -130,7 +134,10 @@ class SettlementInput(RequestBody, frozen=True):
 
 
 class PaymentEndpoints:
-    def __init__(self, orders: OrderStore, results: PaymentResults, methods: PaymentMethods) -> None:
+    def __init__(
+        self, store: kvstore.Client, orders: OrderStore, results: PaymentResults, methods: PaymentMethods
+    ) -> None:
+        self._personal = personal_data(store, Service.ORDERS)
         self._methods = methods
         self._orders = orders
         self._results = results
@@ -154,6 +161,8 @@ class PaymentEndpoints:
             "order_state",
             "payment_in_progress",
             "too_many_payments",
+            "too_many_declines",
+            "payment_needs_account",
             "payment_method_unavailable",
             "amount_too_small",
         ),
@@ -171,13 +180,16 @@ class PaymentEndpoints:
 
         With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later.
         """
+        network = await network_number(self._personal, client_address(call.request)) if body.token else 0
 
         def pay(draft: Draft) -> Payment:
             body.check_allowed(call.caller)
             method = self._methods.chosen(body.provider, body.token, body.capture)
-            return payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
+            payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
+            return draft.put(payment, network=network)
 
-        return await self._orders.change(call.command, call.caller, id, pay)
+        change = partial(self._orders.change, call.command, call.caller, id, pay)
+        return await (self._results.with_card(call.caller.user_id, network, change) if body.token else change())
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
     async def list_payments(self, call: Call, id: Id) -> web.Response:

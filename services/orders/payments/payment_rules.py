@@ -18,7 +18,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import CaptureMode, PaymentFlow, RefundOrigin
+from services.contracts.orders import CaptureMode, PaymentFlow, RefundOrigin, is_guest
 from services.contracts.prices import price_without
 from services.contracts.states import (
     IN_FLIGHT,
@@ -100,7 +100,9 @@ def new_payment(
     order: Order, now_ms: int, method: Method, token: str, capture: CaptureMode, return_url: str
 ) -> Payment:
     """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`. Raises
-    `Problem`: `amount_too_small`, `payment_method_unavailable`."""
+    `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`."""
+    if is_guest(order.user_id) and method.flow.needs_account:
+        raise Problem("payment_needs_account", f"{method.title} needs an account: sign in, or pay in another way")
     amount, amounts = order.owed, method.amounts(order.currency)
     if amount not in amounts:
         raise _not_payable(order, method, amounts)

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
+import msgspec
 import structlog
 from aiohttp import web
 
 import kvstore
 from services.orders.order.records import PAYMENTS, Payment, decode_payment
+from services.orders.payments.declines import Declines
+from services.shared.store.idempotency import Answer
 from services.shared.store.records import revision_of
 from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE
@@ -51,8 +54,10 @@ class _Waiter:
 class PaymentResults:
     """Reads payments, and waits for their changes. One per process."""
 
-    def __init__(self, store: kvstore.Client) -> None:
+    def __init__(self, store: kvstore.Client, declines: Declines | None = None) -> None:
+        """`declines` learns of each change of a payment."""
         self._store = store
+        self._declines = declines
         self._waiters: dict[bytes, list[_Waiter]] = {}  # by the key of the payment
         self._recent: OrderedDict[bytes, kvstore.Record | None] = OrderedDict()
         self._of_users: Counter[int] = Counter()
@@ -69,6 +74,17 @@ class PaymentResults:
             self._watching = asyncio.create_task(self._watch())
             self._watching.add_done_callback(self._ended)
         await self._has_begun.wait()
+
+    async def with_card(self, user_id: int, network: int, command: Callable[[], Awaitable[Answer]]) -> Answer:
+        """Carry out a command that sends a card. Raises `Problem` `too_many_declines` (`declines.py`)."""
+        if self._declines is None:
+            return await command()
+        await self.begin()
+        self._declines.enter(user_id, network)
+        try:
+            return await command()
+        finally:
+            self._declines.leave(user_id, network)
 
     async def wait(
         self,
@@ -144,13 +160,24 @@ class PaymentResults:
                     self._recent[change.key] = change.record
                     if len(self._recent) > _RECENT_MAX:
                         self._recent.popitem(last=False)
+                    if self._declines is not None and change.record is not None:
+                        self._learn(self._declines, change.record)
                     for waiter in self._waiters.get(change.key, ()):
                         waiter.newest = change.record
                         waiter.woken.set()
         except kvstore.KvError as error:
             log.warning("the watch of payments has ended", code=error.code)
 
+    @staticmethod
+    def _learn(declines: Declines, record: kvstore.Record) -> None:
+        try:
+            declines.learn(record.key, decode_payment(record.value))
+        except msgspec.DecodeError:  # a newer version wrote it; the other payments must still be watched
+            log.warning("a payment cannot be read", key=record.key.decode())
+
     def _ended(self, _: asyncio.Task[None]) -> None:
+        if self._declines is not None:
+            self._declines.forget_open()
         self._watching = None
         self._has_begun.set()
         for waiters in self._waiters.values():

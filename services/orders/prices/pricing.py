@@ -49,10 +49,12 @@ _HOUR_S: Final = 3600.0
 
 
 class Asker(NamedTuple):
-    """The person who wants a price. `user_id` is 0 for a guest. `address` is the network address, or empty."""
+    """The person who wants a price. `user_id` is 0 for a guest who does not order yet. `address` is the network
+    address, or empty. `network` is its number, if the person pays by card."""
 
     user_id: int
     address: str
+    network: int = 0
 
 
 NOBODY: Final = Asker(0, "")

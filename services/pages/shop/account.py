@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 
 from services.contracts.credit import CreditBody, CreditEntryBody
-from services.contracts.orders import OrderBody
+from services.contracts.orders import ContactBody, OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -135,12 +135,29 @@ async def export(visit: Visit) -> web.Response:
         orders += page.data
         if (after := page.next_cursor) is None:
             break
-    exported = {"account": msgspec.Raw(account.body), "orders": orders, "has_more_orders": after is not None}
+    exported = {
+        "account": msgspec.Raw(account.body),
+        "orders": orders,
+        "order_contacts": await _contacts(visit),
+        "has_more_orders": after is not None,
+    }
     return web.Response(
         body=msgspec.json.format(msgspec.json.encode(exported)),
         content_type="application/json",
         headers={"Content-Disposition": 'attachment; filename="account.json"'},
     )
+
+
+async def _contacts(visit: Visit) -> list[ContactBody]:
+    """Return the emails and addresses of the exported orders."""
+    contacts: list[ContactBody] = []
+    after, kind = None, paging.Page[ContactBody]
+    for _ in range(_EXPORTED_PAGES_MAX):
+        page = await visit.orders.get("/v1/order-contacts", kind, limit=100, starting_after=after)
+        contacts += page.data
+        if (after := page.next_cursor) is None:
+            break
+    return contacts
 
 
 async def erase(visit: Visit) -> str:

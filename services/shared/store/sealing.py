@@ -10,7 +10,8 @@ The stored record is JSON as always, but without these fields. In their place it
 fields as JSON, encrypted by AES-256-GCM. `personal_data.py` has the keys, and services use its `encode` and `decode`.
 
 - A record whose personal fields are all blank is stored without `sealed`.
-- `outline` reads a record without any key. Its personal fields are blank: an empty text, 0, or an empty list.
+- `outline` reads a record without any key. Its personal fields are blank: an empty text, 0, an empty list, or
+  None if that is their default.
 - If the owner's key was deleted, the personal fields are blank for ever.
 
 The nonces are random. So one key may encrypt some four billion records (NIST SP 800-38D). The shop's own key encrypts
@@ -125,7 +126,7 @@ def personal_fields(kind: type[Struct]) -> dict[str, Any]:
     for field in msgspec.structs.fields(kind):
         plain, *metas = get_args(field.type) or (None,)
         if any(isinstance(meta, Meta) and (meta.extra or {}).get("is_personal") for meta in metas):
-            blanks[field.name] = (get_origin(plain) or plain)()
+            blanks[field.name] = None if field.default is None else (get_origin(plain) or plain)()
     return blanks
 
 

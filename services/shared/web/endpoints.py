@@ -45,7 +45,7 @@ from services.shared.web.answers import NOTES, command_response
 from services.shared.web.bodies import BodyReader, RequestBody, field_error
 from services.shared.web.client_addresses import client_address, counted_client, origin_of
 from services.shared.web.limits import Allowance, Limit
-from services.shared.web.tokens import Caller, Role, Tokens
+from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, Tokens
 from services.shared.web.uploads import Upload, UploadReader
 
 log = structlog.get_logger("services")
@@ -55,6 +55,8 @@ H = TypeVar("H", bound=Handler)
 # The type of the answer's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None for
 # no body.
 Answers = dict[int, Any]
+# Returns the guest that a token names, and the id of the one order that it is for. Raises `Problem`.
+VerifyGuest = Callable[[str], Awaitable[tuple[Caller, int]]]
 
 
 class Access(StrEnum):
@@ -117,7 +119,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert not unknown, f"{self.method} {path} declares problems that do not exist: {unknown}"
         assert self.reads_token or is_open, f"{path} needs a token to know its caller"
         assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
-        assert not (self.idempotent and is_open), "an idempotency key belongs to a signed-in caller"
+        assert not (self.idempotent and is_open and self.reads_token), "keys count for one user, or for all strangers"
         assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
         assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
 
@@ -125,6 +127,11 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     def creates(self) -> bool:
         """Whether the endpoint may create the record that its path names."""
         return self.method == "PUT" and 201 in self.answers
+
+    @property
+    def takes_guests(self) -> bool:
+        """Whether the token of a guest's order is enough, if the path names that order."""
+        return self.access is Access.SIGNED_IN and f"{self.path}/".startswith("/v1/orders/{id}/")
 
     @property
     def all_problems(self) -> frozenset[str]:
@@ -166,11 +173,12 @@ _IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency
 class Call:
     """One request to an endpoint, checked."""
 
-    __slots__ = ("_allowance", "_caller", "_command", "is_repeated", "request", "staff_if_any")
+    __slots__ = ("_allowance", "_caller", "_command", "_counted", "is_repeated", "request", "staff_if_any")
 
     def __init__(self, request: web.Request, allowance: Allowance | None = None) -> None:
         self.request = request
         self._allowance = allowance
+        self._counted = 0  # the customer whose allowance this request uses
         self._caller: Caller | None = None
         self._command: IdempotentRequest | None = None
         self.staff_if_any: StaffRequest | None = None
@@ -208,11 +216,12 @@ class Call:
         something lasting have to call it."""
         if self._allowance is not None and role is Role.CUSTOMER:
             self._allowance.take(user_id, client_address(self.request))
+            self._counted = user_id
 
     def count_bytes(self, size_bytes: int) -> None:
         """Count the size of a change that may be large. This is done for the answer to each command."""
-        if self._allowance is not None and self.caller.role is Role.CUSTOMER:
-            self._allowance.add(self.caller.user_id, client_address(self.request), size_bytes)
+        if self._allowance is not None and self._counted:
+            self._allowance.add(self._counted, client_address(self.request), size_bytes)
 
 
 # --- declaring --------------------------------------------------------------------------------------------------------
@@ -259,6 +268,7 @@ class Api:
         commands: Idempotency,
         limit: Limit | None = None,
         allowance: Allowance | None = None,
+        verify_guest: VerifyGuest | None = None,
     ) -> None:
         """`limit` applies to each signed-in user, and to each address without a user. `allowance` limits how much a
         customer has the service store."""
@@ -269,6 +279,7 @@ class Api:
         self._tokens = tokens
         self._commands = commands
         self._limit = limit
+        self._verify_guest = verify_guest
         self._allowance = allowance
 
     def add(self, owner: object, *, tag: str) -> None:
@@ -309,7 +320,8 @@ class Api:
         async def answer(request: web.Request) -> web.StreamResponse:
             call = Call(request, allowance)
             if not anyone or (declared.reads_token and "Authorization" in request.headers):
-                call._caller = self._tokens.known(request.headers.get(AUTHORIZATION)) or await self._caller(request)
+                known = self._tokens.known(request.headers.get(AUTHORIZATION))
+                call._caller = known or await self._caller(request, declared)
                 request[NOTES].caller_id = call._caller.user_id
             if limit is not None and not declared.signed:
                 client = counted_client(request) if call._caller is None else call._caller.user_id
@@ -348,7 +360,8 @@ class Api:
                 try:
                     if declared.idempotent:
                         canonical = declared.path.format(**arguments) if path_readers else declared.path
-                        scope = f"{call.caller.user_id} {request.method} {canonical} {_key_of(request)}"
+                        user_id = 0 if anyone else call.caller.user_id
+                        scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
                         call._command = await commands.new(
                             scope, body, request.path, request[NOTES].request_id, call.staff_if_any
                         )
@@ -375,28 +388,40 @@ class Api:
 
         return watched if uploads is None else uploads.around(watched)
 
-    async def _caller(self, request: web.Request) -> Caller:
+    async def _caller(self, request: web.Request, declared: Endpoint) -> Caller:
+        header = request.headers.get(AUTHORIZATION)
+        scheme, _, token = (header or "").partition(" ")
+        is_guest = scheme.lower() == "bearer" and token.startswith(GUEST_TOKEN_START)
         try:
-            return await self._tokens.verify(request.headers.get(AUTHORIZATION))
+            if not (is_guest and declared.takes_guests and self._verify_guest is not None):
+                return await self._tokens.verify(header)
+            guest, order_id = await self._verify_guest(token)
+            if request.match_info["id"] != str(order_id):
+                raise _nothing_there()
+            return guest
         except Problem:
             if self._limit is not None:  # so that nobody can guess tokens without limit
                 self._limit.take(counted_client(request))
             raise
 
 
-def _key_of(request: web.Request) -> str:
+def _key_of(request: web.Request, *, is_shared: bool) -> str:
     """Return the request's idempotency key. It contains no space, and neither does a path. So two different scopes
-    never give the same text. Raises `Problem`."""
+    never give the same text. `is_shared`: the keys of all strangers count together. Raises `Problem`."""
     key = request.headers.get("Idempotency-Key")
     if key is None:
         detail = "Send an Idempotency-Key header: a new random value for each new request"
         raise Problem("idempotency_key_required", detail)
     if not _KEY.match(key):
         raise Problem("invalid_idempotency_key", "An Idempotency-Key is 1 to 255 visible ASCII characters")
+    if is_shared and len(key) < _SHARED_KEY_CHARS_MIN:
+        detail = f"Without an account, an Idempotency-Key needs at least {_SHARED_KEY_CHARS_MIN} random characters"
+        raise Problem("invalid_idempotency_key", detail)
     return key
 
 
 _KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # other APIs also allow 255 characters
+_SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the answer
 _ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
 _IN_PATH: Final = re.compile(r"\{([a-z_]+)\}")
 _TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")

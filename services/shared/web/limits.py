@@ -43,6 +43,7 @@ class Limit:
         self, name: str, quota: int, window_s: float = 60.0, clock_s: Callable[[], float] = time.monotonic
     ) -> None:
         self._name = name
+        self._quota = quota
         self._window_s = window_s
         self._each_s = window_s / quota
         self._clock_s = clock_s
@@ -63,10 +64,16 @@ class Limit:
         self._keep(client, until)
         return Standing(int((self._window_s - ahead_s) / self._each_s), math.ceil(ahead_s))
 
-    def wait_s(self, client: object) -> int:
-        """Return in how many seconds the client may send its next request, or 0. This counts nothing."""
+    def wait_s(self, client: object, count: int = 1) -> int:
+        """Return in how many seconds the client may send `count` requests, or 0. This counts nothing."""
         until = self._spread_until.get(client)
-        return 0 if until is None else max(0, math.ceil(until + self._each_s - self._window_s - self._clock_s()))
+        ahead_s = 0.0 if until is None else max(0.0, until - self._clock_s())
+        return max(0, math.ceil(ahead_s + (count - self._quota) * self._each_s))
+
+    def give_back(self, client: object) -> None:
+        """Count one request less. A client never gets more than the whole quota."""
+        if client in self._spread_until:
+            self._spread_until[client] -= self._each_s
 
     def add(self, client: object, cost: float) -> None:
         """Count as much as `cost` requests would. This is never refused: the client has to wait later instead."""

@@ -33,6 +33,7 @@ from services.shared.web.public_keys import ALGORITHM, PublicKeys
 
 TOKEN_TTL_S: Final = 600
 ISSUER: Final = "users"
+GUEST_TOKEN_START: Final = "guest-"  # noqa: S105  # of the token for one order, which the order service itself signs
 _TYPE: Final = "JWT"
 _WRONG_AUDIENCE: Final = "Send the account_token to the user service, and the access_token to other services"
 _CLOCK_SKEW_S: Final = 5  # how much the clocks of two machines may differ
@@ -112,10 +113,10 @@ class Tokens:
     async def verify(self, header: str | None) -> Caller:
         """Return the user that an Authorization header names. Raises `Problem`: status 401, or `keys_unavailable`."""
         if header is None:
-            raise _refuse("authentication_required", "Send an access token: Authorization: Bearer …")
+            raise token_problem("authentication_required", "Send an access token: Authorization: Bearer …")
         scheme, _, token = header.partition(" ")
         if scheme.lower() != "bearer" or not token or not token.isascii() or len(token) > _TOKEN_CHARS_MAX:
-            raise _refuse("invalid_token", "The Authorization header holds no bearer token")
+            raise token_problem("invalid_token", "The Authorization header holds no bearer token")
         await self._keys.renew()
         if self._generation != self._keys.generation:
             self._verified.clear()
@@ -128,9 +129,9 @@ class Tokens:
             self._verified[header] = caller
         elif self._clock_s() >= caller.good_until_s:
             del self._verified[header]
-            raise _refuse("token_expired", "Refresh your session, or sign in again")
+            raise token_problem("token_expired", "Refresh your session, or sign in again")
         if await self._has_ended(caller):
-            raise _refuse("invalid_token", "The session of this token has ended; sign in again")
+            raise token_problem("invalid_token", "The session of this token has ended; sign in again")
         return caller
 
     async def is_still_good(self, caller: Caller) -> bool:
@@ -146,10 +147,10 @@ class Tokens:
         header = _header_of(token.partition(".")[0])
         kid = header.get("kid")
         if not isinstance(kid, str):
-            raise _refuse("invalid_token", "This is not a token of the user service. Sign in to get one")
+            raise token_problem("invalid_token", "This is not a token of the user service. Sign in to get one")
         key = await self._keys.find(kid)
         if key is None:
-            raise _refuse("invalid_token", "The key that signed this token is not in use")
+            raise token_problem("invalid_token", "The key that signed this token is not in use")
         try:
             decoded = jwt.decode(
                 token,
@@ -162,18 +163,18 @@ class Tokens:
             )
             claims = msgspec.convert(decoded, _Claims)
         except jwt.InvalidAudienceError:
-            raise _refuse("invalid_token", _WRONG_AUDIENCE) from None
+            raise token_problem("invalid_token", _WRONG_AUDIENCE) from None
         except (jwt.InvalidTokenError, msgspec.ValidationError):
-            raise _refuse("invalid_token", "The token's signature or claims are not right") from None
+            raise token_problem("invalid_token", "The token's signature or claims are not right") from None
         user_id = parse_id(claims.sub)
         if user_id is None or header.get("typ") != _TYPE:
-            raise _refuse("invalid_token", "This is not an access token of a user")
+            raise token_problem("invalid_token", "This is not an access token of a user")
         now_s = self._clock_s()
         if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _AHEAD_MAX_S:
-            raise _refuse("invalid_token", "The token lives too long, or comes from the future")
+            raise token_problem("invalid_token", "The token lives too long, or comes from the future")
         good_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= good_until_s:
-            raise _refuse("token_expired", "Refresh your session, or sign in again")
+            raise token_problem("token_expired", "Refresh your session, or sign in again")
         return Caller(user_id, claims.role, claims.sid, good_until_s, claims.iat)
 
 
@@ -186,7 +187,8 @@ def _header_of(first_part: str) -> dict[str, Any]:
         return {}
 
 
-def _refuse(code: str, detail: str) -> Problem:
+def token_problem(code: str, detail: str) -> Problem:
+    """Return a problem of status 401, with its challenge."""
     challenge = (
         "Bearer" if code == "authentication_required" else f'Bearer error="invalid_token", error_description="{detail}"'
     )

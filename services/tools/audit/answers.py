@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.carts import CartState
+from services.contracts.orders import is_guest
 from services.contracts.states import ENDED_EARLY
 from services.orders.checkout.carts import Cart, decode_cart
 from services.orders.order.records import decode_order
@@ -62,7 +63,7 @@ async def check_answers(view: View) -> int:
             elif is_order:
                 caller = name[len(ANSWERS) :].partition(b" ")[0].decode()
                 placed = view.decode(decode_order, there)
-                if placed is not None and str(placed.user_id) != caller:
+                if placed is not None and caller != ("0" if is_guest(placed.user_id) else str(placed.user_id)):
                     view.findings.add(ANSWER, name, f"an order of user {caller}", f"an order of user {placed.user_id}")
     return answers
 

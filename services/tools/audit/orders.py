@@ -29,6 +29,7 @@ from services.tools.audit import (  # imported because they declare the checks o
     missing_jobs,  # noqa: F401
     money,  # noqa: F401
 )
+from services.tools.audit.customers import CardTests
 from services.tools.audit.findings import declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, return_index_keys, state_index_key, user_index_key
@@ -60,6 +61,7 @@ class OrderPass:
         self._jobs = jobs
         self.promised = Promised()
         self.coupon_uses = CouponUses()
+        self._card_tests = CardTests(view.findings)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
         self.charged: dict[str, set[str]] = {name: set() for name in with_books}
         self.refunded: dict[str, set[str]] = {name: set() for name in self.charged}
@@ -137,6 +139,7 @@ class OrderPass:
     def _count(self, case: Case) -> None:
         self.promised.add(case)
         self.coupon_uses.add(case.order)
+        self._card_tests.add(case)
         counts = self.counts
         counts["order"] += 1
         counts["payment"] += len(case.payments)

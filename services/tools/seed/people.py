@@ -49,13 +49,13 @@ _PLACES: Final = (
         "GB", "Olivia George Amelia Harry Isla Jack Grace Oscar Freya Arthur Ruby Alfie",
         "Smith Jones Taylor Brown Wilson Evans Thomas Walker Wright Clarke",
         "{} High Street|{} Church Lane|{} Station Road|{} Mill Close|{} Queens Avenue",
-        "London|Leeds|Bristol|York|Norwich|Cardiff", "@@# #@@", "+44 20 #### ####",
+        "London|Leeds|Bristol|York|Norwich|Cardiff", "LS1 #@@", "+44 20 #### ####",
     ),
     Place(
         "ES", "Lucía Hugo Sofía Mateo Martina Leo Paula Álvaro Carmen Diego Elena Iñigo",
         "García Fernández González López Martínez Sánchez Pérez Gómez Ruiz Núñez",
         "Calle Mayor {}|Calle del Sol {}|Avenida de América {}|Plaza Nueva {}",
-        "Madrid|Sevilla|Bilbao|Valencia|Granada|Málaga", "2####", "+34 91 ### ####",
+        "Madrid|Sevilla|Zaragoza|Valencia|Granada|Málaga", "2####", "+34 91 ### ####",
     ),
     Place(
         "IT", "Giulia Leonardo Sofia Francesco Aurora Lorenzo Alice Matteo Chiara Niccolò",
@@ -112,19 +112,21 @@ def user(seed: int, number: int, password: str) -> SeedUser:
 
 def _address(chance: random.Random, place: Place, name: str) -> dict[str, Any]:
     street = chance.choice(place.streets.split("|")).format(chance.randint(1, 180))
+    city = chance.choice(place.cities.split("|"))
     return {
         "name": name,
         "line1": street,
         "line2": f"c/o {chance.choice(place.last_names.split())}" if chance.random() < 0.1 else "",
         "postal_code": _digits(chance, place.postal_code),
-        "city": chance.choice(place.cities.split("|")),
+        "city": city,
+        "region": city if place.country in ("ES", "IT") else "",  # their post needs the province, of the same name
         "country": place.country,
         "phone": _digits(chance, place.phone) if chance.random() < 0.7 else "",
     }
 
 
 def _digits(chance: random.Random, pattern: str) -> str:
-    chosen = {"#": "0123456789", "@": "ABCDEFGHJKLMNPRSTUWXY"}
+    chosen = {"#": "0123456789", "@": "BEFGHJLNPRTUWXY"}
     return "".join(chance.choice(chosen.get(character, character)) for character in pattern)
 
 

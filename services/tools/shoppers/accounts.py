@@ -151,6 +151,24 @@ class Account:
         return self._orders.stream(path, order_id, token=await self.token(), after=after)
 
 
+class Guest(Account):
+    """A customer without an account, for one order. Each has its own email and network address."""
+
+    def __init__(self, like: Account, chance: Random) -> None:
+        """The guest talks to the same services as `like`."""
+        super().__init__(0, f"guest{chance.getrandbits(48)}@example.com", "", like._users, like._orders, chance)
+        self._headers = {"X-Forwarded-For": f"198.19.{chance.randrange(256)}.{chance.randrange(256)}"}
+
+    async def token(self) -> str:
+        """Return the token of the order, or an empty text before it is placed."""
+        return self._access
+
+    def take_order(self, body: Any) -> Any:
+        """Keep the token from the answer to `POST /v1/guest-orders`, and return the order."""
+        self._access, self.user_id = body["token"], body["order"]["user_id"]
+        return body["order"]
+
+
 async def open_accounts(accounts: list[Account]) -> None:
     """Register all accounts, sign in, and find their newest orders."""
     at_once = asyncio.Semaphore(_AT_ONCE_MAX)

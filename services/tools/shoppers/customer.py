@@ -17,8 +17,9 @@ from urllib.parse import urlencode
 import aiohttp
 from msgspec import Struct
 
+from services.contracts.orders import PaymentFlow
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS
-from services.tools.shoppers.accounts import ADDRESSES, Account
+from services.tools.shoppers.accounts import ADDRESSES, Account, Guest
 from services.tools.shoppers.client import Broken, GaveUp, Refused
 from services.tools.shoppers.ledger import Ledger, OrderNote
 from services.tools.shoppers.staff import COUPONS, ReturnsDesk
@@ -37,6 +38,7 @@ ODD: Final = (
 ACTION: Final = ("tok_requires_action",)
 TOKENS: Final = ((GOOD, 50), (DECLINED, 10), (ODD, 25), (ACTION, 15))
 
+GUESTS: Final = 0.2  # the share of the visits
 PAYMENTS_MAX: Final = 3  # cards that a customer tries before they give up
 CARTS_LEFT_MAX: Final = 8  # abandoned carts of an account. The service allows 20 carts, and others are in use
 POLL_MIN_S: Final = 0.3
@@ -77,7 +79,7 @@ class Customer:
     ) -> None:
         """`staff` enters payments by telephone, which are only authorised at first. `orders` is for event streams, and
         `session` for the page of the bank."""
-        self._account = account
+        self._account = Guest(account, chance) if chance.random() < GUESTS else account
         self._staff = staff
         self._session = session
         self._habits = habits
@@ -88,6 +90,10 @@ class Customer:
         self._address = chance.choice(ADDRESSES)
         self._coupon = {"coupon": chance.choice(COUPONS)} if self._happens(0.4) else {}
         self._providers: list[str] = []  # the ways to pay without a card that this customer would use
+
+    @property
+    def _is_guest(self) -> bool:
+        return isinstance(self._account, Guest)
 
     async def visit(self) -> None:
         """Make the visit, and count its outcome. Raises nothing."""
@@ -105,7 +111,8 @@ class Customer:
         await self._look_around()
         lines = self._wanted()
         paying = {"payment": self._payment(0)} if self._happens(0.5) else {}
-        note = await (self._order_a_cart if self._chance.random() < 0.6 else self._order_at_once)(lines, paying)
+        has_cart = self._happens(0.6) and not self._is_guest
+        note = await (self._order_a_cart if has_cart else self._order_at_once)(lines, paying)
         if paying and self._happens(0.1):
             return await self._cancel(note, "cancelled_while_paying")
         if not paying and self._happens(0.12):
@@ -133,13 +140,15 @@ class Customer:
             ("/v1/products", (), "?currency=EUR&max_price=2000"),
             ("/v1/products/{}", (chance.choice(self._habits.skus),), ""),
             ("/v1/products/{}/stock", (chance.choice(self._habits.skus),), ""),
-            ("/v1/orders", (), "?limit=5"),
         ]
+        if not self._is_guest:
+            looks.append(("/v1/orders", (), "?limit=5"))
         for template, parts, query in chance.sample(looks, chance.randint(1, 3)):
             await account.ask("GET", template, *parts, query=query)
             await self._think()
         if self._happens(0.25):
             offered = (await account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+            offered = [one for one in offered if not (self._is_guest and PaymentFlow(one["flow"]).needs_account)]
             self._providers = [one["provider"] for one in offered if one["flow"] in _WITHOUT_CARD]
 
     def _wanted(self) -> dict[str, int]:
@@ -148,7 +157,7 @@ class Customer:
 
     async def _order_at_once(self, lines: dict[str, int], paying: dict[str, Any]) -> OrderNote:
         body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
-        if self._happens(0.9):  # otherwise staff have to add an address
+        if self._is_guest or self._happens(0.9):  # otherwise staff have to add an address
             body["ship_to"] = self._address
         return await self._place(lines, body | paying, None)
 
@@ -194,18 +203,28 @@ class Customer:
             await self._account.ask("DELETE", "/v1/carts/{}", cart_id, allowed=("not_found",))
 
     async def _place(self, lines: dict[str, int], body: dict[str, Any], cart_id: int | None) -> OrderNote:
-        placement = self._ledger.asks(self._account, lines, cart_id)
+        account = self._account
+        placement = self._ledger.asks(account, lines, cart_id)
+        if "ship_to" in body:
+            body = body | {"contact": {"email": account.email, "language": self._chance.choice(("en", "zh"))}}
+            if self._happens(0.2):
+                body["bill_to"] = self._chance.choice(ADDRESSES)
         try:
             allowed = (
                 "insufficient_stock",
                 "total_changed",
                 "coupon_used_up",
+                *(["coupon_needs_account"] if self._is_guest else []),
                 "unpaid_limit",
             )  # some leave many orders unpaid
-            answers = await self._command("/v1/orders", body=body | self._coupon, allowed=allowed)
+            path = "/v1/guest-orders" if self._is_guest else "/v1/orders"
+            answers = await self._command(path, body=body | self._coupon, allowed=allowed)
         except Refused as refused:
             self._ledger.refused(placement)
             raise Left("sold_out" if refused.code == "insufficient_stock" else refused.code) from None
+        if isinstance(account, Guest):
+            answers = [*map(account.take_order, answers)]
+            self._tally.outcomes["(orders of guests)"] += 1
         note = self._ledger.placed(placement, answers[0])
         if any(answer["id"] != note.id for answer in answers):
             self._tally.error(f"placed_twice: one Idempotency-Key, orders {[answer['id'] for answer in answers]}")

@@ -30,7 +30,7 @@ from services.contracts.states import (
     RefundEvent,
     StateMachine,
 )
-from services.tools.shoppers.accounts import Account
+from services.tools.shoppers.accounts import Account, Guest
 from services.tools.shoppers.tally import Tally
 
 # Orders that are checked at a time at the end. This is not a load test.
@@ -179,7 +179,7 @@ class Ledger:
         at_once = asyncio.Semaphore(_AT_ONCE_MAX)
         async with asyncio.TaskGroup() as group:
             for note in self.orders.values():
-                if note.id not in listed:
+                if note.id not in listed and not isinstance(note.account, Guest):  # a guest has no list
                     self._violation("order_lost", f"order {note.id} of user {note.account.user_id} is not listed")
                 group.create_task(self._read_parts(note, at_once))
         return len(self.orders)

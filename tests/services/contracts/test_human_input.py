@@ -8,13 +8,13 @@ import pytest
 import kvstore
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.currencies import amount_text
+from services.contracts.emails import checked_email, index_name, normalise_email
 from services.orders.catalogue.indexes import product_operations
 from services.orders.catalogue.records import Product
 from services.orders.catalogue.search import ProductSearch, ProductsQuery
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role
 from services.users.email_index import email_key
-from services.users.emails import checked_email, index_name, normalise_email
 from services.users.records import User, encode, user_key
 from services.users.throttle import MAIL_ACCOUNT
 from tests.services.helpers.shop import PASSWORD, Shop, problem
@@ -115,8 +115,16 @@ async def test_an_invisible_name_is_refused(shop: Shop, name: str) -> None:
 # --- addresses --------------------------------------------------------------------------------------------------------
 
 
+_PLACES = {
+    "US": ("10001", "NY"), "GB": ("WC2A 2JR", ""), "DE": ("10115", ""), "FR": ("75001", ""),
+    "JP": ("100-0001", "東京都"),
+}  # fmt: skip
+
+
 def address(**fields: str) -> AddressInput:
-    return AddressInput(**{"name": "Ada", "line1": "The old mill", "city": "Bray", "country": "IE", **fields})
+    code, region = _PLACES.get(fields.get("country", ""), ("", ""))
+    usual = {"name": "Ada", "line1": "The old mill", "city": "Bray", "country": "IE"}
+    return AddressInput(**{**usual, "postal_code": code, "region": region, **fields})
 
 
 @pytest.mark.parametrize(
@@ -149,7 +157,28 @@ def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: st
         checked_address(address(country=country, phone=phone))
 
 
-def test_an_address_needs_no_postcode_and_no_house_number() -> None:
+@pytest.mark.parametrize(
+    ("fields", "pointer", "code"),
+    [
+        ({"country": "US", "postal_code": ""}, "/postal_code", "missing"),
+        ({"country": "US", "postal_code": "1000"}, "/postal_code", "invalid_postal_code"),
+        ({"country": "DE", "postal_code": "WC2A 2JR"}, "/postal_code", "invalid_postal_code"),
+        ({"country": "US", "region": " "}, "/region", "missing"),
+        ({"country": "US", "region": "Ontario"}, "/region", "invalid_region"),
+    ],
+)
+def test_an_address_must_follow_the_rules_of_its_country(fields: dict[str, str], pointer: str, code: str) -> None:
+    with pytest.raises(Problem) as refused:
+        checked_address(address(**fields))
+    assert [(one.pointer, one.code) for one in refused.value.errors] == [(pointer, code)]
+
+
+def test_small_letters_and_the_long_name_of_a_state_are_taken() -> None:
+    for given in (address(country="US", region="new york"), address(country="GB", postal_code="wc2a2jr")):
+        assert checked_address(given) == given
+
+
+def test_an_irish_address_needs_no_postcode_and_no_house_number() -> None:
     assert checked_address(address()) == address()
     japanese = address(country="JP", postal_code="〒１００-０００１")
     assert checked_address(japanese).postal_code == "100-0001"

@@ -268,6 +268,20 @@ async def a_coupon_given_back_too_early(it: Damaged) -> str:
     return "orders/coupon-uses/TEN"
 
 
+@damage("guest_order")
+async def a_guest_has_a_coupon_for_customers(it: Damaged) -> str:
+    return await it.set(it.order("placed"), user_id=LARGEST, coupon_limit=1)
+
+
+@damage("card_testing")
+async def one_customer_has_tried_a_hundred_cards(it: Damaged) -> str:
+    paid = await it.read(it.part("payment", "returned"))
+    for attempt in range(2, 102):
+        declined = {**paid, "attempt": attempt, "state": "failed", "authorised": 0, "failure": "stolen_card"}
+        await it.put(it.part("payment", "returned", attempt), declined)
+    return it.order("returned")
+
+
 @damage("coupon_limit")
 async def a_coupon_used_too_often(it: Damaged) -> str:
     await it.set("orders/prices/coupon/TEN", limit=1)

@@ -38,7 +38,7 @@ from tests.services.helpers.programs import as_program
 from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.services.helpers.shop import CREDIT_SECRETS, Person, Shop
 
-ADDRESS = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
+ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
 
 
 class PaidShop:
@@ -58,6 +58,7 @@ class PaidShop:
         with_users: bool = False,
         all_methods: bool = False,
         with_credit: bool = False,
+        declined_cards: int = 0,
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
@@ -65,6 +66,7 @@ class PaidShop:
         self._store_of_users = store_of_users
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s = 2.0
+        self._declined_cards = declined_cards
         self._others: list[OpenProvider] = []
         if all_methods:
             self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
@@ -85,6 +87,7 @@ class PaidShop:
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
             settings = Settings(providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s)
+            settings = msgspec.structs.replace(settings, declined_cards=self._declined_cards)
             self.shop = Shop(
                 self._store,
                 store_of_users=self._store_of_users,

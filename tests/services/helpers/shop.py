@@ -172,6 +172,7 @@ class Shop:
             users_url = f"http://127.0.0.1:{users_socket.getsockname()[1]}"
             orders_settings = msgspec.structs.replace(orders_settings, users_url=users_url)
         orders = create_orders(self.orders_store, self._access_log, settings=orders_settings)
+        orders[PROXIES] = Proxies(["127.0.0.1"])
         self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
 
     async def signing_key(self) -> SigningKey:

@@ -46,7 +46,7 @@ async def test_parts_of_another_users_order_are_not_found(paid: PaidShop) -> Non
 
 
 async def test_an_erasure_keeps_orders_but_deletes_their_addresses(paid: PaidShop) -> None:
-    address = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
+    address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": address}
     order = await paid.did(paid.buyer, "/v1/orders", body)
     nowhere = {**body, "ship_to": {**address, "country": "XX"}}
@@ -164,7 +164,7 @@ async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid:
     order = await paid.placed({"cup": 2}, ship_to=None)
     path = f"/v1/orders/{order['id']}"
     await problem(await paid.shop.orders.get(f"{path}/ship-to", headers=paid.buyer.headers), 404, "not_found")
-    address = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
+    address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     await problem(await paid.say(paid.buyer, f"{path}/ship-to", {**address, "country": "XX"}), 422, "invalid_body")
     eve = await paid.shop.customer()
     await problem(await paid.say(eve, f"{path}/ship-to", address), 404, "not_found")

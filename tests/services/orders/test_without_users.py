@@ -12,7 +12,7 @@ from kvstore.embedded import EmbeddedClient
 from services.shared.web.public_keys import JWKS_PATH
 from tests.services.helpers.shop import Shop
 
-HOME = {"name": "Ada", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+HOME = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
 
 
 async def test_placing_orders_makes_no_request_to_users_or_its_store(

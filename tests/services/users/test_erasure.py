@@ -34,7 +34,14 @@ from tests.services.users.test_recovery import no_jobs
 ME = "/v1/users/me"
 NAME = "Augusta Ada King"
 HERE = "203.0.113.7"
-HOME = {"name": NAME, "line1": "12 St James's Square", "city": "London", "country": "GB", "phone": "+44 20 7946 0000"}
+HOME = {
+    "name": NAME,
+    "line1": "12 St James's Square",
+    "postal_code": "WC2A 2JR",
+    "city": "London",
+    "country": "GB",
+    "phone": "+44 20 7946 0000",
+}
 
 
 async def everything(shop: Shop) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from services.users.emails import email_or_none
+from services.contracts.emails import email_or_none
 from services.users.mail_jobs import NOTICE_PASSWORD, mail_job
 from services.users.throttle import MAIL_NOTICE
 from tests.services.helpers.shop import PASSWORD, Shop

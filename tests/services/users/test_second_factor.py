@@ -15,9 +15,9 @@ from aiohttp import ClientResponse
 
 import kvstore
 from kvstore.cli.main import run
+from services.contracts.emails import mailbox_of
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role
-from services.users.emails import mailbox_of
 from services.users.second_factor import ENROLS_WITHIN_S, STEP_S
 from services.users.service import reset_second_factor
 from services.users.sessions import STAFF_LIFE_S

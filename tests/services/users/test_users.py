@@ -13,9 +13,9 @@ import pytest
 from yarl import URL
 from zxcvbn import matching  # type: ignore[import-untyped]
 
+from services.contracts.emails import normalise_email
 from services.shared.problems import Problem
 from services.users.credentials import read_user, stored_user, write_user
-from services.users.emails import normalise_email
 from services.users.passwords import (
     HASHING_MAX,
     PASSWORD_CHARS_MAX,

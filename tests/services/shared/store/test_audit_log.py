@@ -31,7 +31,7 @@ from tests.services.orders.test_delivery_addresses import erased
 from tests.services.users.test_recovery import no_jobs
 
 CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
-ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
 
 
 async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:

@@ -80,7 +80,7 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     await refused(await shop.order(bob, {"cup": 1}, "k1"))
     account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
     await refused(await shop.users.post("/v1/users", json=account))
-    address = {"name": "Ada", "line1": "12 Bell Yard", "city": "London", "country": "GB"}
+    address = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
     await refused(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
     await refused(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
                                         headers=staff.headers))  # fmt: skip

@@ -111,7 +111,7 @@ async def revision_of(shop: Shop, key: str) -> int:
 
 async def test_parts_of_an_order_have_the_etags_of_their_own_records(paid: PaidShop) -> None:
     shop, staff, buyer = paid.shop, paid.staff, paid.buyer
-    address = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
+    address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     order = await paid.did(buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": address})
     path, id_ = f"/v1/orders/{order['id']}", order["id"]
     some = [{"sku": "cup", "quantity": 1}]
@@ -174,7 +174,7 @@ async def test_the_etag_of_order_details_changes_with_the_order_and_its_address(
 
     tag = await tag_is_right()
     assert tag.endswith('-0"')
-    address = {"name": "Ada", "line1": "1 Street", "city": "Town", "country": "DE"}
+    address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     await paid.did(paid.buyer, f"{path}/ship-to", address)
     assert not await unchanged(shop, f"{path}/details", staff, tag)
     tag = await tag_is_right()

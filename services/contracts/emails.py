@@ -1,13 +1,13 @@
 """Email addresses: which texts are valid, and how different spellings of one address are matched.
 
-`checked_email` checks the address for an account. It returns a bare address, without a display name, comments or
+`checked_email` checks the address of a customer. It returns a bare address, without a display name, comments or
 quotes. This address is stored, shown, and used for mails. So a mail cannot reach another mailbox than the one that was
 checked.
 
 `normalise_email` returns the same name for all spellings of an address. Two accounts cannot have the same name, and
 attempts to sign in are counted by it. It accepts any text, because people type anything to sign in.
 
-`email_index.py` finds an account by its email.
+`users/email_index.py` finds an account by its email.
 """
 
 from __future__ import annotations

@@ -1,0 +1,69 @@
+"""How the shop reaches the customer of an order, and how a guest reaches the order.
+
+A guest has no account. The shop knows two things of a guest:
+
+- **A number for the network address**, which is the order's `user_id`. Anybody can invent an email, but not a network
+  address. So all limits for a customer count by this number. Several guests may have the same one. It gives no right.
+- **A token for each order.** It has the id of the order and its `user_id`, signed with a key of the shop. Its holder is
+  the customer on the endpoints of this one order. Nothing is stored for it, so a mail can make it again.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from typing import Final
+
+import kvstore
+from services.contracts.orders import GUEST_IDS
+from services.orders.order.records import Order, ShipTo, address_key
+from services.shared.store.ids import first_id, now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import PersonalData, personal_data
+from services.shared.web.client_addresses import counted_address
+from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
+
+TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
+_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
+
+
+async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
+    """Return the addresses and the contact of an order, or None if it has none, or if they were erased."""
+    record = await store.get(address_key(order_id))
+    return None if record is None else await personal_data(store, Service.ORDERS).decode(ShipTo, record.value)
+
+
+async def network_number(personal: PersonalData, address: str) -> int:
+    """Return the number by which limits count a network address, or 0 for an address of this machine. It is one of
+    `GUEST_IDS`. Some 256 addresses of IPv4 have the same number, so even the shop cannot turn it back."""
+    counted = counted_address(address)
+    return 0 if counted is None else await guest_number(personal, counted)
+
+
+async def guest_number(personal: PersonalData, name: str) -> int:
+    """Return the one of `GUEST_IDS` that stands for a name."""
+    return GUEST_IDS[int(await personal.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
+
+
+async def guest_token(store: kvstore.Client, order: Order) -> str:
+    """Return the token of a guest's order. It needs no escaping in a URL."""
+    return await signed_token(personal_data(store, Service.ORDERS), order.id, order.user_id)
+
+
+async def signed_token(personal: PersonalData, order_id: int, user_id: int) -> str:
+    """Return the token of the order with this id and `user_id`."""
+    assert user_id in GUEST_IDS, "a link must not get around the sign-in of an account"
+    start = f"{GUEST_TOKEN_START}{order_id}-{user_id}"
+    return f"{start}-{await personal.pseudonym(f'order link {start}')}"
+
+
+async def verify_guest(personal: PersonalData, token: str) -> tuple[Caller, int]:
+    """Return the guest that a token names, and the id of the order. Raises `Problem`: `invalid_token`,
+    `token_expired`."""
+    found = _TOKEN.fullmatch(token)
+    order_id, user_id = map(int, found.groups()) if found else (0, 0)
+    if user_id not in GUEST_IDS or not hmac.compare_digest(token, await signed_token(personal, order_id, user_id)):
+        raise token_problem("invalid_token", "This is not the token of an order: check that the link is complete")
+    if order_id < first_id(now_ms() - TOKEN_LASTS_MS):
+        raise token_problem("token_expired", "The link to this order is too old: ask the shop")
+    return Caller(user_id, Role.CUSTOMER), order_id

@@ -1,0 +1,89 @@
+"""The limit on declined cards. Without it, a thief could use the shop to find out which stolen cards still work.
+
+Each customer and each network address may have some declined cards in an hour. Then no card is taken from them for a
+while. A guest counts as a customer, by the network address (`order/contacts.py`).
+
+- A card counts from the moment when it is sent. So many cards at once do not get around the limit.
+- A card that pays takes one declined card off the count. So somebody who buys a lot may also mistype more often.
+- Only cards that come as a token count. On a provider's own page, the provider limits the attempts.
+
+Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). So the limit
+costs the store nothing. A process that starts knows no earlier declines.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from services.contracts.orders import PaymentFlow
+from services.contracts.states import AT_THE_PROVIDER, PaymentState
+from services.orders.order.draft import WITHDRAWN
+from services.orders.order.records import Payment
+from services.shared.problems import Problem
+from services.shared.web.limits import Limit
+
+_CUSTOMERS_AT_AN_ADDRESS: Final = 5  # who pay in the same hour, and have all their cards declined
+_HOUR_S: Final = 3600.0
+_OPEN_MAX: Final = 100_000  # payments without a result, some 20 MB. Past this, further ones are not counted
+_OPEN: Final = frozenset({*AT_THE_PROVIDER, PaymentState.CREATED, PaymentState.REQUIRES_ACTION})
+
+
+class Declines:
+    """Counts declined cards. One per process. A network address has the negative of its number as its name here,
+    because a guest has the same number."""
+
+    def __init__(self, of_customer: int, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._of_customer = Limit("declines", of_customer, _HOUR_S, clock_s)
+        self._of_network = Limit("declines", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s)
+        self._open: dict[bytes, tuple[int, ...]] = {}  # who has sent the payment, by its key
+        self._sending: dict[int, int] = {}  # open payments, and requests that may write one
+
+    def enter(self, user_id: int, network: int) -> None:
+        """Count a request with a card, until `leave`. `network` may be 0. Raises `Problem` `too_many_declines`."""
+        senders = _senders(user_id, network)
+        for who in senders:
+            if wait_s := self._limit(who).wait_s(who, self._sending.get(who, 0) + 1):
+                detail = f"Wait {wait_s} s, or pay in another way"
+                raise Problem("too_many_declines", detail, headers={"Retry-After": str(wait_s)})
+        self._count(senders, 1)
+
+    def leave(self, user_id: int, network: int) -> None:
+        self._count(_senders(user_id, network), -1)
+
+    def learn(self, key: bytes, payment: Payment) -> None:
+        """Take note of a payment that has changed."""
+        if payment.flow is not PaymentFlow.TOKEN:
+            return
+        if payment.state in _OPEN:
+            if key not in self._open and len(self._open) < _OPEN_MAX:
+                senders = self._open[key] = _senders(payment.user_id, payment.network)
+                self._count(senders, 1)
+            return
+        senders = self._open.pop(key, ())
+        self._count(senders, -1)
+        for who in senders:
+            if payment.authorised and not payment.is_unwanted:
+                self._limit(who).give_back(who)
+            elif payment.failure != WITHDRAWN:  # a card that was sent and then voided may have told something as well
+                self._limit(who).add(who, 1)
+
+    def forget_open(self) -> None:
+        """Forget the payments without a result. Call it when the watch has ended: their results may be missed."""
+        while self._open:
+            self._count(self._open.popitem()[1], -1)
+
+    def _limit(self, who: int) -> Limit:
+        return self._of_customer if who > 0 else self._of_network
+
+    def _count(self, senders: tuple[int, ...], change: int) -> None:
+        for who in senders:
+            if count := self._sending.get(who, 0) + change:
+                self._sending[who] = count
+            else:
+                self._sending.pop(who)
+
+
+def _senders(user_id: int, network: int) -> tuple[int, ...]:
+    return (user_id, -network) if network else (user_id,)

@@ -1,0 +1,115 @@
+"""Orders of guests, the contact of an order, and the limit on declined cards."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse
+
+import kvstore
+from services.orders.order import contacts
+from services.orders.order.records import address_key
+from services.tools.audit.run import audit
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import Person, problem
+
+CONTACT = {"email": "ada@example.com", "language": "zh"}
+OFFICE = {**ADDRESS, "name": "Engines Ltd"}
+CUPS = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS}
+HOME, ELSEWHERE = "192.0.2.1", "192.0.2.2"
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, all_methods=True, declined_cards=2) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1000)
+        yield paid
+
+
+async def order(paid: PaidShop, address: str = HOME, key: str = "", **more: Any) -> ClientResponse:
+    headers = {"Idempotency-Key": key or uuid.uuid4().hex, "X-Forwarded-For": address}
+    body = {**CUPS, "contact": CONTACT, **more}
+    return await paid.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=headers)
+
+
+async def guest(paid: PaidShop, address: str = HOME, key: str = "", **more: Any) -> tuple[Person, str]:
+    """Order as a guest. Return the guest, and the path of the order."""
+    answer = await order(paid, address, key, **more)
+    assert answer.status == 201, await answer.text()
+    body = await answer.json()
+    return Person(body["order"]["user_id"], "", body["token"]), f"/v1/orders/{body['order']['id']}"
+
+
+async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key, get = uuid.uuid4().hex, paid.shop.orders.get
+    (ada, path), (neighbour, other) = await guest(paid, key=key), await guest(paid)
+    assert await guest(paid, ELSEWHERE, key) == (ada, path)  # a phone has changed its network, and sends again
+    assert ada.id == neighbour.id
+    await paid.did(ada, f"{path}/payments", {"token": "tok_ok"})
+    assert (await paid.get(f"{path}/payments/1?wait=15", ada))["state"] == "captured"
+    for tail in ("", "/contact", "/payments/1", "/overview"):
+        await problem(await get(other + tail, headers=ada.headers), 404, "not_found")
+    await problem(await paid.say(ada, f"{other}/cancel", {"reason": "not mine"}), 404, "not_found")
+    for closed in ("/v1/orders", "/v1/carts", "/v1/order-contacts", f"{path}/details"):
+        await problem(await get(closed, headers=ada.headers), 401, "invalid_token")
+    forged = Person(ada.id, "", ada.token.replace(path.rpartition("/")[2], other.rpartition("/")[2]))
+    await problem(await get(other, headers=forged.headers), 401, "invalid_token")
+    await problem(await order(paid, key="1"), 400, "invalid_idempotency_key")
+    assert (await audit(store)).violations == []
+    monkeypatch.setattr(contacts, "TOKEN_LASTS_MS", -1000)
+    await problem(await get(path, headers=ada.headers), 401, "token_expired")
+
+
+async def test_the_contact_is_encrypted_outlasts_a_new_address_and_can_be_erased(
+    paid: PaidShop, store: kvstore.Client
+) -> None:
+    ada, path = await guest(paid, bill_to=OFFICE)
+    await paid.did(ada, f"{path}/ship-to", {**ADDRESS, "city": "Village"})
+    found = await paid.get(f"{path}/contact", ada)
+    assert (found["email"], found["language"]) == ("ada@example.com", "zh")
+    assert (found["ship_to"]["city"], found["bill_to"]["name"]) == ("Village", "Engines Ltd")
+    stored = b"".join([record.key + record.value async for record in store.scan(prefix=b"orders/")])
+    assert not [text for text in (b"ada@", b"Engines", HOME.encode()) if text in stored]
+    await problem(await paid.say(ada, f"{path}/erase-contact"), 409, "order_state")
+    await paid.did(ada, f"{path}/cancel", {"reason": "changed my mind"})
+    await paid.did(ada, f"{path}/erase-contact")
+    assert await store.get(address_key(found["order_id"])) is None
+
+    own = await paid.did(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
+    listed = (await paid.get("/v1/order-contacts"))["data"]
+    assert [(one["order_id"], one["email"], one["bill_to"]) for one in listed] == [(own["id"], "ada@example.com", None)]
+
+
+async def test_a_new_email_does_not_get_a_guest_around_the_limits(paid: PaidShop) -> None:
+    await problem(await order(paid, payment={"provider": "cash_on_delivery"}), 403, "payment_needs_account")
+    await problem(await order(paid, contact={"email": "Ada <a@example.com>"}), 422, "invalid_body")
+    for number in range(10):
+        ada, path = await guest(paid, contact={"email": f"ada{number}@example.com"})
+    await problem(await order(paid), 409, "unpaid_limit")
+    later = await paid.say(ada, f"{path}/payments", {"provider": "cash_on_delivery"})
+    await problem(later, 403, "payment_needs_account")
+    await guest(paid, ELSEWHERE)
+
+
+async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidShop) -> None:
+    stolen = {"token": "tok_stolen_card"}
+    for _ in range(2):
+        thief, path = await guest(paid, payment=stolen)
+        assert (await paid.get(f"{path}/payments/1", thief))["failure"] == "other"
+    await problem(await order(paid, payment={"token": "tok_ok"}), 429, "too_many_declines")
+    await problem(await paid.say(thief, f"{path}/payments", {"token": "tok_ok"}), 429, "too_many_declines")
+    await paid.did(thief, f"{path}/payments", {"provider": "bank_transfer"})
+
+    async def with_account(who: Person, address: str) -> int:
+        headers = {**who.once(), "X-Forwarded-For": address}
+        body = {**CUPS, "payment": stolen}
+        return (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).status
+
+    assert [await with_account(paid.buyer, f"198.51.100.{number}") for number in range(3)] == [201, 201, 429]
+    assert [await with_account(await paid.shop.customer(), HOME) for _ in range(9)] == [201] * 8 + [429]

@@ -1,0 +1,50 @@
+"""The count of declined cards, without a store."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from services.contracts.orders import CaptureMode
+from services.contracts.states import PaymentState
+from services.orders.order.records import Payment
+from services.orders.payments.declines import Declines
+from services.shared.problems import Problem
+
+SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")
+
+
+def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_off() -> None:
+    now_s = 0.0
+    declines = Declines(2, lambda: now_s)
+
+    def ends(key: bytes, **result: Any) -> None:
+        declines.learn(key, SENT)
+        declines.learn(key, replace(SENT, **result))
+
+    def is_refused() -> None:
+        with pytest.raises(Problem) as refused:
+            declines.enter(7, 0)
+        assert refused.value.code == "too_many_declines"
+
+    def is_allowed() -> None:
+        declines.enter(7, 0)
+        declines.leave(7, 0)
+
+    declines.enter(7, 0)
+    declines.learn(b"of another process", SENT)
+    is_refused()
+    declines.leave(7, 0)
+    declines.forget_open()
+    for key in (b"1", b"2"):
+        is_allowed()
+        ends(key, state=PaymentState.FAILED)
+    is_refused()
+    ends(b"3", state=PaymentState.CAPTURED, authorised=100)
+    is_allowed()
+    ends(b"4", state=PaymentState.FAILED)
+    is_refused()
+    now_s = 1800.0
+    is_allowed()
