@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.prices import Quote
+from services.contracts.prices import Quote, Taxed
 from services.contracts.states import (
     OrderState,
     PaymentState,
@@ -240,10 +240,23 @@ class PaymentBody(Struct, frozen=True):
     updated_at: Timestamp
 
 
+class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancelled"}):
+    """The part of a refund that is for one line of the order. `amount` is in minor units, with tax. `quantity` is the
+    number of pieces, or 0 if only the price is reduced. `cancelled`: the pieces are not shipped."""
+
+    sku: str
+    quantity: int
+    amount: int
+    is_cancelled: bool = False
+
+
 class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill": "goodwill"}):
     """Money that goes back to the customer. `payment` is the attempt that is refunded. `note` says how the money of a
-    failed refund was given back by other means. `goodwill`: the refund was not for the goods. `origin` says who made
-    it: the shop, somebody at the provider, or the customer's bank (a chargeback)."""
+    failed refund was given back by other means. `origin` says who made it: the shop, somebody at the provider, or the
+    customer's bank (a chargeback).
+
+    `lines` and `shipping` say what the money is for. `goodwill`: the shop made it, and named neither. `by_rate` splits
+    the whole amount by tax rate. A refund that has succeeded can still fail, days later."""
 
     order_id: int
     number: int
@@ -257,6 +270,9 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill
     note: str | None
     is_goodwill: bool
     origin: RefundOrigin
+    lines: tuple[RefundLine, ...]
+    shipping: tuple[Taxed, ...]
+    by_rate: tuple[Taxed, ...]
     created_at: Timestamp
     updated_at: Timestamp
 
@@ -321,19 +337,21 @@ class OrderAction(StrEnum):
 class ActionBody(Struct, frozen=True, omit_defaults=True):
     """An action that the caller can take now. `number` is the payment, refund, shipment or return that it is about.
     `lines` are the most pieces that the command can name, and `amount` is the most money, in minor units. A field is
-    left out if the action does not have it."""
+    left out if the action does not have it. A refund can name an amount for each of its `lines`, also if the quantity
+    is 0, and at most `shipping` of the shipping costs."""
 
     name: OrderAction
     number: int = 0
     lines: tuple[LineItem, ...] = ()
     amount: int = 0
+    shipping: int = 0
 
 
 class ShippingHold(StrEnum):
     """Why goods that were paid cannot be shipped.
 
     - `money_went_back`: the customer got money back at the provider, and staff have to check it. Only staff see this.
-    - `refunded`: all money was refunded, and not as goodwill. Only goods that cost nothing can be shipped.
+    - `refunded`: the price of a line that is still to be shipped was refunded. The other lines can be shipped.
     """
 
     MONEY_WENT_BACK = "money_went_back"

@@ -279,6 +279,10 @@ REFUND: Final = StateMachine(
     ),
     Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "the order needs attention"),
     Transition(
+        RefundState.SUCCEEDED, RefundEvent.FAIL, RefundState.FAILED,
+        "the shop made it, and the customer's bank sent the money back later", "the order needs attention",
+    ),
+    Transition(
         RefundState.FAILED, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE,
         "the shop made it, and no other refund has given the money back",
         "it counts as refunded; a cancelling order may be settled",

@@ -30,6 +30,7 @@ from services.orders.order.bodies import order_of
 from services.orders.order.draft import Draft, FullOrder
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.provider import Ability, Method
+from services.orders.payments.refund_parts import Refunded
 from services.shared.problems import Problem
 from services.shared.store.records import body_of
 
@@ -55,7 +56,7 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
         shipments=[body_of(ShipmentBody, one) for one in found.shipments.values()],
         returns=[body_of(ReturnBody, one) for one in found.returns.values()],
         actions=actions,
-        shipping_hold=_shipping_hold(Draft(found, now_ms), is_staff=is_staff),
+        shipping_hold=_shipping_hold(trials, is_staff=is_staff),
         owed_refunds=owed,
     )
 
@@ -66,6 +67,7 @@ class _Trials:
     def __init__(self, found: FullOrder, now_ms: int) -> None:
         self.found = found
         self._now_ms = now_ms
+        self.refunded = Refunded(Draft(found, now_ms))
 
     def results(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
@@ -100,18 +102,26 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
         for payment in trials.results(payment_rules.mark_paid, attempt, None, ""):
             yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
-    for refund in trials.results(payment_rules.refund, None, ""):
-        yield ActionBody(OrderAction.REFUND, amount=refund.amount)
+    order = trials.found.order
+    if trials.allows(payment_rules.refund, 1, ""):
+        refunded = trials.refunded
+        shipped = ((line, line.shipped - refunded.pieces(line)) for line in order.lines if refunded.left(line))
+        pieces = tuple(LineItem(line.sku, count) for line, count in shipped)
+        is_paid = order.captured >= order.owed
+        yield ActionBody(
+            OrderAction.REFUND,
+            lines=pieces if is_paid else (),
+            amount=order.captured - order.refunded,
+            shipping=refunded.shipping_left if is_paid else 0,
+        )
 
 
 def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
     lines = trials.found.order.lines
     unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
-    free = tuple(LineItem(line.sku, line.open) for line in lines if line.open and not line.total)
-    for goods in (unshipped, free):
-        if goods and trials.allows(fulfilment_rules.ship, goods, "", ""):
-            yield ActionBody(OrderAction.SHIP, lines=goods)
-            break
+    paid = tuple(LineItem(line.sku, line.open) for line in lines if line.open and trials.refunded.may_ship(line))
+    if paid and trials.allows(fulfilment_rules.ship, paid, "", ""):
+        yield ActionBody(OrderAction.SHIP, lines=paid)
     # After the last refund that an order may have, only a whole line can be cancelled.
     least = [LineItem(one.sku, quantity) for one in unshipped[:1] for quantity in (1, one.quantity)]
     if any(trials.allows(cancellation_rules.cancel_lines, (one,), "") for one in least):
@@ -138,9 +148,9 @@ def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.CLOSE_RETURN, number)
 
 
-def _shipping_hold(draft: Draft, *, is_staff: bool) -> ShippingHold | None:
-    order = draft.order
+def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
+    order = trials.found.order
     if is_staff and not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):
         return ShippingHold.MONEY_WENT_BACK
-    has_price = any(line.open and line.total for line in order.lines)
-    return ShippingHold.REFUNDED if has_price and order.refunded and not payment_rules.may_ship_goods(draft) else None
+    is_held = any(line.open and not trials.refunded.may_ship(line) for line in order.lines)
+    return ShippingHold.REFUNDED if is_held else None

@@ -159,9 +159,10 @@ class OrderJobs:
             case _:
                 await run.finish()
 
-    async def _reconcile(self, run: JobRun, order_id: int, attempt: int) -> None:
+    async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:
         """Find out whether money moved at the provider without the shop. The order must not change between the read of
-        the order and the provider's answer. Otherwise a change by the shop would look like one by somebody else."""
+        the order and the provider's answer. Otherwise a change by the shop would look like one by somebody else.
+        `refund_number` is a refund of which the provider has news."""
         for _ in range(_POLLS_MAX):
             found = await self._orders.read(order_id)
             assert found is not None  # orders are never deleted
@@ -171,20 +172,32 @@ class OrderJobs:
                 break
             try:
                 charge = await self._present_charge(payment)
+                failures = await self._late_failures(found, payment, charge, refund_number) if charge else {}
             except Again:
                 if not run.job.once or run.job.arguments.get("is_regular"):
                     raise
                 # The provider sends a webhook only once, so ask until there is an answer. (The reconciliation needs no
                 # retry: it comes again anyway.)
                 again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
-                await run.finish(success=[jobs.put(Service.ORDERS, PAYMENT_JOB, run.job.subject, due_ms=again_ms)])
+                await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=again_ms)])
                 return
             draft = Draft(found, now_ms())
-            if charge is not None:
+            for number, code in failures.items():
+                payment_rules.refund_failed(draft, number, code)
+            if charge is not None and not failures:  # the charge may be older than a failure. Another job reads it anew
                 reconciliation_rules.reconcile(draft, attempt, charge)
             if await run.finish([draft.unchanged], draft.operations()):
                 return
         raise Again(PAYMENT_MOVED, 0.0)
+
+    async def _late_failures(self, found: FullOrder, payment: Payment, charge: Charge, named: int) -> dict[int, str]:
+        """Return the codes of the refunds that have failed after they had succeeded, by number. Raises `Again`."""
+        failures: dict[int, str] = {}
+        for one in reconciliation_rules.doubtful_refunds(found.refunds.values(), payment.attempt, charge, named):
+            result = await self._find(payment, Lookup(one.request_key, one.created_ms, payment.charge, one.provider_id))
+            if isinstance(result, Declined):
+                failures[one.number] = result.code
+        return failures
 
     async def _authorise(self, run: JobRun, payment: Payment) -> Result | ProviderRefused:
         """Return the result of a payment, and send it if it has none. Raises `Again`."""
@@ -300,10 +313,14 @@ class OrderJobs:
     # --- refunds ------------------------------------------------------------------------------------------------------
 
     async def do_refund(self, run: JobRun) -> None:
-        """Send a pending refund, and record the result."""
+        """Send a pending refund, and record the result. If the refund has succeeded, find out whether that still
+        holds."""
         order_id, number = _subject(run)
         found = await self._orders.read(order_id)
         asked = found.refunds.get(number) if found is not None else None
+        if asked is not None and asked.state is RefundState.SUCCEEDED:
+            await self._reconcile(run, order_id, asked.attempt, number)
+            return
         if found is None or asked is None or asked.state is not RefundState.PENDING:
             await run.finish()
             return

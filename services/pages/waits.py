@@ -86,7 +86,7 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     elif to_ship and view.shipping_hold is ShippingHold.MONEY_WENT_BACK:
         yield "shop", N_("Money went back at the provider. Check the refunds before the order is shipped."), {}
     elif to_ship and view.shipping_hold is ShippingHold.REFUNDED:
-        yield "shop", N_("All money was refunded, so nothing can be shipped. The shop has to cancel the rest."), {}
+        yield "shop", N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
     elif to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
         count: dict[str, object] = {"count": to_ship}
         yield "shop", N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count

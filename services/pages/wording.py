@@ -190,6 +190,7 @@ REFUSALS: Final = {
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
     "body_too_large": N_("This is too large. A picture may have at most 8 MiB."),
     "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture of at most 25 megapixels."),
+    "refund_unclear": N_("Choose one: products and shipping costs, or goodwill, or all that is left."),
     "precondition_failed": N_("Somebody else has changed this meanwhile. Open the page again to see that change."),
     "idempotency_key_reused": _OUTDATED,
     "order_state": N_("The state of the order does not allow this any more."),

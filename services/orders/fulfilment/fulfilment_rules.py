@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import LineItem, added
+from services.contracts.orders import LineItem, RefundLine, added
 from services.contracts.states import (
     RETURN,
     SHIPMENT,
@@ -22,6 +22,7 @@ from services.contracts.states import (
 from services.orders.order.draft import Draft, settle
 from services.orders.order.records import OrderLine, Return, Shipment
 from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem, field_problem
 
 # An order is read with all its parts. A shipment or return names each line up to three times, which is 70 KB with the
@@ -81,11 +82,10 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     if not draft.has_address:
         raise Problem("no_delivery_address", _what_to_do_next(draft))
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
-    if any(line.total for line, _ in goods) and not payment_rules.may_ship_goods(draft):
-        raise Problem(
-            "not_paid",
-            "The money for these goods was refunded: cancel them, or ship only the lines that cost nothing",
-        )
+    refunded = Refunded(draft)
+    for line, _ in goods:
+        if not refunded.may_ship(line):
+            raise Problem("not_paid", f"The money for {line.sku} was refunded: cancel it, and ship the other lines")
     changed = []
     for line, quantity in goods:
         held = min(quantity, line.held)
@@ -265,9 +265,9 @@ def receive_return(
 
     `received` are the pieces that arrived, or None if all arrived. `restocked` are those that can be sold again; the
     others are scrapped. `refund_amount` is the amount to refund. If it is None, the price of the pieces is refunded,
-    less earlier refunds for them (`payment_rules.overpaid`). The return stays open while some pieces have not arrived.
-    Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`,
-    `too_many_refunds`."""
+    less earlier refunds for them (`refund_parts.py`). What is beyond that is goodwill. The return stays open while some
+    pieces have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
+    `amount_too_large`, `too_many_refunds`."""
     approved = draft.find(Return, number)
     state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
     to_come = {one.sku: one.quantity for one in approved.to_come}
@@ -287,12 +287,21 @@ def receive_return(
         state = RETURN.next(approved.state, ReturnEvent.RECEIVE_PART)
     for line, quantity in checked(draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"):
         draft.restock(line.sku, quantity)
-    overpaid_before = payment_rules.overpaid(draft)
+    overpaid_before = overpaid(draft)
     _take_out(draft, received, are_returned=True)
-    amount = payment_rules.refund_due(draft, overpaid_before) if refund_amount is None else refund_amount
+    due = payment_rules.refund_due(draft, overpaid_before)
+    amount = due if refund_amount is None else refund_amount
     refund_number = approved.refund_number
     if amount:
-        refund_number = payment_rules.refund(draft, amount, f"return {number}", number).number
+        payment_rules.check_refund_count(draft)
+        refunded = Refunded(draft)
+        pieces = [
+            RefundLine(line.sku, max(0, min(quantity, line.returned - refunded.pieces(line))), 0)
+            for line, quantity in _lines_of(draft, received)
+        ]
+        refund_number = payment_rules.give_back(
+            draft, amount, f"return {number}", refunded.unpaid(pieces), number
+        ).number
     if state is approved.state:  # an event is needed for each parcel, also without a new state
         draft.add_event(f"return.{state}", number=number)
     return draft.put(

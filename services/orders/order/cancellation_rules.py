@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
-from services.contracts.orders import LineItem
+from services.contracts.orders import LineItem, RefundLine
+from services.contracts.prices import pieces_of
 from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
 from services.orders.fulfilment.fulfilment_rules import checked
 from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
 from services.orders.order.records import StockHeld
 from services.orders.payments import payment_rules
+from services.orders.payments.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem
 
 
@@ -31,21 +34,32 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str) -> None
     nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
-    overpaid_before = payment_rules.overpaid(draft)
-    changed = []
+    overpaid_before = overpaid(draft)
+    not_captured = max(0, draft.order.owed - draft.order.captured)
+    changed, pieces = [], []
     for line, quantity in checked(draft, items, lambda line: line.open, "are still to be shipped"):
         unheld = min(quantity, line.unheld)  # first the pieces without stock: there may be none to replace them
         draft.give_back_stock(line.sku, quantity - unheld)
-        changed.append(msgspec.structs.replace(line, cancelled=line.cancelled + quantity, unheld=line.unheld - unheld))
+        uncharged = min(not_captured, pieces_of(line, line.cancelled, quantity).gross)
+        not_captured -= uncharged
+        pieces.append(RefundLine(line.sku, quantity, 0, is_cancelled=True))
+        changed.append(
+            replace(
+                line,
+                cancelled=line.cancelled + quantity,
+                unheld=line.unheld - unheld,
+                uncharged=line.uncharged + uncharged,
+            )
+        )
     draft.set_lines(changed)
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "These are all lines: cancel the order instead")
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
     excess = payment_rules.refund_due(draft, overpaid_before)
     if excess > 0:
-        is_complete = not any(line.open for line in changed)
-        refund = payment_rules.give_back if is_complete else payment_rules.refund
-        refund(draft, excess, payment_rules.REASON_CANCELLED)
+        if any(line.open for line in changed):
+            payment_rules.check_refund_count(draft)
+        payment_rules.give_back(draft, excess, payment_rules.REASON_CANCELLED, Refunded(draft).unpaid(pieces))
     payment_rules.release(draft)
     settle(draft)
 

@@ -35,8 +35,8 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.orders import CaptureMode, LineItem, PaymentFlow, RefundOrigin, without
-from services.contracts.prices import Quote, price_without
+from services.contracts.orders import CaptureMode, LineItem, PaymentFlow, RefundLine, RefundOrigin, without
+from services.contracts.prices import Quote, Taxed, price_without
 from services.contracts.states import (
     PAYMENT,
     REFUND,
@@ -74,6 +74,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `delivered`: pieces that arrived.
     - `returning`: pieces in an open return. `returned`: pieces that came back.
     - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost.
+    - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
     """
 
     sku: str
@@ -90,6 +91,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     discount: int = 0
     rate: int = 0
     tax: int = 0
+    uncharged: int = 0
 
     @property
     def open(self) -> int:
@@ -280,8 +282,7 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
 
     - `attempt`: the payment that is refunded. `return_number`: the return that the refund is for, or 0.
     - `note`: how the money was given back by other means, after the refund had failed.
-    - `is_goodwill`: the refund was not for the goods: they came late, for example. The customer keeps it even if the
-      goods are returned.
+    - `lines`, `shipping`: what the money is for. `by_rate`: the whole amount by tax rate (`refund_parts.py`).
     - `request_key`: if `origin` is not the shop, the key was never sent.
     """
 
@@ -301,8 +302,16 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     provider_id: str = ""
     failure: str = ""
     note: str = ""
-    is_goodwill: bool = False
     origin: RefundOrigin = RefundOrigin.SHOP
+    lines: tuple[RefundLine, ...] = ()
+    shipping: tuple[Taxed, ...] = ()
+    by_rate: tuple[Taxed, ...] = ()
+
+    @property
+    def is_goodwill(self) -> bool:
+        """Whether the shop gave the money for something else than goods or shipping: a parcel came late, for example.
+        The customer keeps it even if the goods are returned."""
+        return self.origin is RefundOrigin.SHOP and not (self.lines or self.shipping)
 
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):

@@ -18,8 +18,10 @@ from aiohttp import web
 from msgspec import Meta
 
 import kvstore
-from services.contracts.orders import CaptureMode, PaymentBody, PaymentMethodBody, RefundBody
+from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.orders import LINES_MAX, CaptureMode, PaymentBody, PaymentMethodBody, RefundBody, RefundLine
 from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, LIVE, RefundState
+from services.orders.catalogue.records import Sku
 from services.orders.catalogue.search import Currency
 from services.orders.order.bodies import part_body
 from services.orders.order.contacts import network_number
@@ -115,16 +117,24 @@ class PaidInput(RequestBody, frozen=True):
     reference: Text
 
 
-class RefundInput(RequestBody, frozen=True):
-    """A refund. Without `amount`, all captured money that was not refunded yet goes back.
+class RefundLineInput(RequestBody, frozen=True):
+    """A line to refund. Give either `quantity`, a number of shipped pieces, or `amount`, which reduces the price of the
+    line. If pieces of the line are returned or cancelled later, this money is not refunded again."""
 
-    A refund counts for the goods that are returned or cancelled first: the later refund for them is smaller by this
-    amount. With `goodwill` it does not count for any goods. It is for something else, for example a parcel that came
-    late."""
+    sku: Sku
+    quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX)] | None = None
+    amount: Amount | None = None
+
+
+class RefundInput(RequestBody, frozen=True):
+    """A refund. It names `lines`, an amount of the `shipping` costs, or both. Or it has only an `amount`. That is
+    goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
+    them, all money goes back that was not refunded yet. Amounts are in minor units, with tax."""
 
     reason: Text
+    lines: Annotated[tuple[RefundLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)] | None = None
+    shipping: Amount | None = None
     amount: Amount | None = None
-    goodwill: bool = False
 
 
 class SettlementInput(RequestBody, frozen=True):
@@ -265,13 +275,17 @@ class PaymentEndpoints:
         {201: RefundBody},
         access=Access.STAFF,
         idempotent=True,
-        problems=("order_state", "amount_too_large", "too_many_refunds"),
+        problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
     )
     async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Answer:
-        """Refund an order, or part of its price"""
-        return await self._orders.change(
-            call.command, call.caller, id, payment_rules.refund, body.amount, body.reason, is_goodwill=body.goodwill
-        )
+        """Refund an order, or part of its price
+
+        If the whole price of a line is refunded, the line cannot be shipped any more. To refund pieces that are not
+        shipped, cancel them.
+        """
+        lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
+        rule, shipping = payment_rules.refund, body.shipping or 0
+        return await self._orders.change(call.command, call.caller, id, rule, body.amount, body.reason, lines, shipping)
 
     @post(
         "/v1/orders/{id}/refunds/{number}/settle-outside",
@@ -351,7 +365,9 @@ class WebhookEndpoints:
         kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
         if part is not None and is_refund:
             kind, subject = REFUND_JOB, payment_subject(order_id, number)
-            is_stored = decode_refund(part.value).state is not RefundState.PENDING
+            state = decode_refund(part.value).state
+            may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
+            is_stored = state is not RefundState.PENDING and not may_fail
         elif part is not None:
             payment = decode_payment(part.value)
             is_known = name == Operation.AUTHORISE or event.key == payment.request_key

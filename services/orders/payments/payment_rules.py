@@ -15,11 +15,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from services.contracts.currencies import amount_text
-from services.contracts.orders import CaptureMode, PaymentFlow, RefundOrigin, is_guest
-from services.contracts.prices import price_without
+from services.contracts.orders import CaptureMode, PaymentFlow, RefundLine, RefundOrigin, is_guest
 from services.contracts.states import (
     IN_FLIGHT,
     PAYMENT,
@@ -43,6 +45,7 @@ from services.orders.payments.provider import (
     next_request_key,
     request_key,
 )
+from services.orders.payments.refund_parts import NO_PURPOSE, Purpose, Refunded, overpaid
 from services.shared.problems import Problem, field_problem
 
 # A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
@@ -57,7 +60,7 @@ ACTION_POLL_MS: Final = 15_000
 LATE_POLL_MS: Final = 3_600_000
 
 REASON_CANCELLED: Final = "order_cancelled"
-_FAILED: Final = RefundState.FAILED
+_CAPTURE_FIRST: Final = "The order is not paid in full: capture the rest first, or cancel it, or refund an amount"
 # The provider is working on the payment, and the customer can only wait.
 _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # A customer may try another card while a payment is in one of these.
@@ -205,21 +208,73 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
 
 
 def refund(
-    draft: Draft, amount: int | None, reason: str, return_number: int = 0, *, is_goodwill: bool = False
+    draft: Draft, amount: int | None, reason: str, lines: Sequence[RefundLine] = (), shipping: int = 0
 ) -> Refund:
-    """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
-    `amount_too_large`, `too_many_refunds`."""
+    """Refund `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
+    Each line has a number of shipped pieces, or an amount. Raises `Problem`: `order_state`, `not_in_order`,
+    `invalid_body`, `amount_too_large`, `too_many_refunds`."""
+    check_refund_count(draft)
+    order, purpose = draft.order, NO_PURPOSE
+    if lines or shipping:
+        if amount is not None:
+            raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
+        purpose = _named(draft, lines, shipping)
+        # After goodwill, less may be left than the pieces cost. An amount that staff have typed is never changed.
+        is_typed = shipping or any(line.amount for line in lines)
+        amount = purpose.amount if is_typed else min(purpose.amount, order.captured - order.refunded)
+    elif amount is None:
+        purpose = Refunded(draft).everything(is_cancelled=False)
+        if order.state is OrderState.CONFIRMED and 0 < order.captured < order.owed:
+            raise Problem("order_state", _CAPTURE_FIRST)
+    return give_back(draft, amount, reason, purpose)
+
+
+def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
+    """Return what staff want to refund, with the price of the pieces. Raises `Problem` as `refund` does."""
+    order, refunded = draft.order, Refunded(draft)
+    if order.captured < order.owed:
+        raise Problem("order_state", _CAPTURE_FIRST)
+
+    def check(pointer: str, amount: int, left: int, what: str) -> None:
+        if not 0 < amount <= left:
+            detail = f"At most {amount_text(left, order.currency)} may still be refunded for {what}"
+            raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
+
+    named: dict[str, RefundLine] = {}
+    for position, one in enumerate(lines):
+        line, at = draft.line(one.sku), f"/lines/{position}"
+        if line is None:
+            detail = f"The order does not have the product {one.sku}"
+            raise field_problem(f"{at}/sku", "unknown_product", detail, problem="not_in_order")
+        if line.sku in named:
+            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
+        if bool(one.quantity) == bool(one.amount):
+            raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
+        if one.quantity > (most := line.shipped - refunded.pieces(line)):
+            detail = f"{one.sku}: the number of shipped pieces that can be refunded is {most}. Cancel unshipped ones"
+            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        amount = one.amount or refunded.price_of(line, one.quantity)
+        if one.amount:
+            check(f"{at}/amount", amount, refunded.left(line), line.sku)
+        named[line.sku] = RefundLine(line.sku, one.quantity, amount)
+    if shipping:
+        check("/shipping", shipping, refunded.shipping_left, "shipping")
+    return Purpose(tuple(named.values()), shipping)
+
+
+def check_refund_count(draft: Draft) -> None:
+    """Raise `Problem` `too_many_refunds` if staff may not add another refund."""
     if draft.order.refunds >= REFUNDS_MAX:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} refunds")
-    return give_back(draft, amount, reason, return_number, is_goodwill=is_goodwill)
 
 
-def give_back(
-    draft: Draft, amount: int | None, reason: str, return_number: int = 0, *, is_goodwill: bool = False
-) -> Refund:
-    """Refund as `refund` does, but without a limit on the number of refunds. It is for refunds that follow from an
-    answer of the provider or from a cancellation: they cannot be refused. There is at most one for each capture and for
-    each line, and one for the cancellation of the order."""
+def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, return_number: int = 0) -> Refund:
+    """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
+    `amount_too_large`.
+
+    This does not limit the number of refunds. Those that follow from an answer of the provider or from a cancellation
+    cannot be refused. There is at most one for each capture and for each line, and one for the cancellation of the
+    order."""
     order = draft.order
     rests = {payment.attempt: payment.captured - payment.refunded for payment in draft.payments.values()}
     attempt = max((attempt for attempt, rest in rests.items() if rest >= (amount or 1)), default=0)
@@ -228,17 +283,22 @@ def give_back(
             raise Problem("order_state", "Nothing was captured for this order")
         raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded")
     amount = rests[attempt] if amount is None else amount
+    if not amount:
+        raise _too_large("Nothing is left to refund for these pieces")
     draft.set(refunds_pending=order.refunds_pending + amount)
     draft.schedule(REFUND_JOB, payment_subject(order.id, order.refunds + 1))
-    return add_refund(
-        draft, RefundEvent.REQUEST, attempt, amount, reason, return_number=return_number, is_goodwill=is_goodwill
-    )
+    return add_refund(draft, RefundEvent.REQUEST, attempt, amount, reason, purpose, return_number=return_number)
 
 
-def add_refund(draft: Draft, event: RefundEvent, attempt: int, amount: int, reason: str, **more: Any) -> Refund:
-    """Add a refund of a payment to the order. `event` creates it. `more` are further fields."""
+def add_refund(
+    draft: Draft, event: RefundEvent, attempt: int, amount: int, reason: str, purpose: Purpose = NO_PURPOSE, **more: Any
+) -> Refund:
+    """Add a refund of a payment to the order. `event` creates it. It names as much of `purpose` as `amount` pays for.
+    `more` are further fields."""
     order = draft.order
     number = order.refunds + 1
+    purpose = purpose.up_to(amount)
+    shipping, by_rate = Refunded(draft).split(amount, purpose)
     draft.set(refunds=number)
     count_refunded(draft, attempt, amount)
     refund = Refund(
@@ -252,6 +312,9 @@ def add_refund(draft: Draft, event: RefundEvent, attempt: int, amount: int, reas
         request_key=request_key(order.id, attempt, Operation.REFUND, number),
         created_ms=draft.now_ms,
         updated_ms=draft.now_ms,
+        lines=purpose.lines,
+        shipping=shipping,
+        by_rate=by_rate,
         **more,
     )
     return draft.put(refund)
@@ -262,38 +325,6 @@ def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
     payment = draft.payments[attempt]
     draft.put(payment, refunded=payment.refunded + amount)
     draft.set(refunded=draft.order.refunded + amount)
-
-
-def overpaid(draft: Draft) -> int:
-    """Return what the customer has paid beyond the price of the goods that stay theirs, in minor units.
-
-    Goods stay unless they are cancelled or came back. A refund names no piece, so it counts for the pieces that are
-    cancelled or come back first. Goodwill counts for none of them: it was not given for the goods.
-    """
-    return max(0, paid_for_goods(draft) - price_of_what_stays(draft.order))
-
-
-def price_of_what_stays(order: Order) -> int:
-    """Return the price of the pieces that were neither cancelled nor returned, in minor units."""
-    return price_without(order.total, [(line, line.cancelled + line.returned) for line in order.lines])
-
-
-def may_ship_goods(draft: Draft) -> bool:
-    """Return whether goods with a price may still be shipped. If all money was refunded, they may be shipped only if
-    the refund was goodwill: the last refund was, or without goodwill the customer has paid for the goods that stay."""
-    order = draft.order
-    if order.captured > order.refunded or order.is_due_on_delivery:
-        return True
-    last = next((one for one in reversed(draft.refunds.values()) if one.state is not _FAILED), None)
-    is_goodwill = last is not None and last.is_goodwill
-    return is_goodwill or paid_for_goods(draft) >= price_of_what_stays(order)
-
-
-def paid_for_goods(draft: Draft) -> int:
-    """Return what was captured and not refunded, in minor units. Goodwill does not count as refunded: it was not given
-    for the goods."""
-    goodwill = sum(one.amount for one in draft.refunds.values() if one.is_goodwill and one.state is not _FAILED)
-    return draft.order.captured - (draft.order.refunded - goodwill)
 
 
 def refund_due(draft: Draft, overpaid_before: int) -> int:
@@ -316,7 +347,8 @@ def withdraw(draft: Draft, payment: Payment) -> None:
             draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
     elif payment.captured > payment.refunded:
-        give_back(draft, payment.captured - payment.refunded, REASON_CANCELLED)
+        everything = Refunded(draft).everything(is_cancelled=True)
+        give_back(draft, payment.captured - payment.refunded, REASON_CANCELLED, everything)
 
 
 def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
@@ -365,8 +397,12 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     if failed.amount > rest:
         left = amount_text(rest, failed.currency)
         raise Problem("order_state", f"Only {left} of the payment are left: another refund gave the rest back")
+    refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
+    if not refunded.allows(purpose):
+        raise Problem("order_state", "Another refund has given the money for the same goods back")
+    shipping, by_rate = refunded.split(failed.amount, purpose)  # other refunds may have changed what is left
     count_refunded(draft, payment.attempt, failed.amount)
-    settled = draft.put(failed, state=state, note=note)
+    settled = draft.put(failed, state=state, note=note, shipping=shipping, by_rate=by_rate)
     settle(draft)
     return settled
 
@@ -468,6 +504,7 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART
     taken = draft.order.captured + charge.captured - payment.captured
     draft.set(authorised=charge.authorised, captured=taken)
+    _charge_cancelled(draft)
     payment = draft.move(
         payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_NO_ACTION
     )
@@ -480,8 +517,21 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     else:
         excess = refund_due(draft, overpaid_before)
         if excess > 0:  # lines were cancelled during the capture
-            give_back(draft, excess, REASON_CANCELLED)
+            give_back(draft, excess, REASON_CANCELLED, Refunded(draft).unpaid())
     settle(draft)
+
+
+def _charge_cancelled(draft: Draft) -> None:
+    """Lower `uncharged` of the lines if a capture has taken money for pieces that were cancelled meanwhile."""
+    order = draft.order
+    taken = order.captured + sum(line.uncharged for line in order.lines) - order.total
+    if taken > 0:
+        changed = []
+        for line in order.lines:
+            share = min(taken, line.uncharged)
+            taken -= share
+            changed.append(replace(line, uncharged=line.uncharged - share))
+        draft.set_lines(changed)
 
 
 def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -559,14 +609,15 @@ def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
 
 
 def refund_failed(draft: Draft, number: int, code: str) -> None:
-    """The customer's bank did not accept the refund. The shop still has the money, and staff have to give it back in
-    another way."""
-    pending = draft.find(Refund, number)
-    draft.move(pending, RefundEvent.FAIL, failure=code)
-    count_refunded(draft, pending.attempt, -pending.amount)
-    draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
+    """The customer's bank did not accept the refund, perhaps days after the provider said that it had succeeded. The
+    shop has the money, and staff have to give it back in another way."""
+    before = draft.find(Refund, number)
+    draft.move(before, RefundEvent.FAIL, failure=code)
+    count_refunded(draft, before.attempt, -before.amount)
+    if before.state is RefundState.PENDING:
+        draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
     draft.want_attention(REFUND_FAILED)
-    _reconcile_soon(draft, pending.attempt)
+    _reconcile_soon(draft, before.attempt)
     settle(draft)
 
 

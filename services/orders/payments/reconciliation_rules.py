@@ -13,6 +13,7 @@ others have certainly given back is recorded. The end of the refund causes anoth
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from services.contracts.orders import RefundOrigin
@@ -21,6 +22,7 @@ from services.orders.order.draft import Draft, settle
 from services.orders.order.records import Payment, Refund
 from services.orders.payments import payment_rules
 from services.orders.payments.provider import Charge
+from services.orders.payments.refund_parts import Refunded, overpaid
 
 # Codes for which staff have to look at an order. docs/orders.md says what they can do.
 REFUNDED_AT_PROVIDER: Final = "refunded_at_provider"
@@ -50,7 +52,7 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
     pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
     by_others = charge.refunded - sure
-    before, overpaid_before = draft.order.refunded, payment_rules.overpaid(draft)
+    before, overpaid_before = draft.order.refunded, overpaid(draft)
     _compare(draft, attempt, RefundOrigin.PROVIDER, by_others - pending, by_others)
     _compare(draft, attempt, RefundOrigin.CHARGEBACK, charge.charged_back, charge.charged_back)
     if not pending:
@@ -58,6 +60,15 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     if draft.order.refunded != before:
         _pass_on(draft, attempt, overpaid_before)
     settle(draft)
+
+
+def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, named: int) -> list[Refund]:
+    """Return the refunds of the shop that have succeeded, and may have failed since. If the charge has another sum of
+    refunds than the records, these are all. Otherwise it is only the one with the number `named`. Ask the provider
+    about them before `reconcile`, which would take the difference for a change by somebody else."""
+    known = [one for one in refunds if one.attempt == attempt and one.state is RefundState.SUCCEEDED]
+    differs = charge.refunded != sum(one.amount for one in known if one.origin is not RefundOrigin.CHARGEBACK)
+    return [one for one in known if one.origin is RefundOrigin.SHOP and (differs or one.number == named)]
 
 
 def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
@@ -70,7 +81,7 @@ def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
     # Goods may have been returned or cancelled while the bank had the money. Then nothing could be refunded for them.
     excess = payment_rules.refund_due(draft, overpaid_before)
     if excess > 0:
-        payment_rules.give_back(draft, excess, MONEY_CAME_BACK)
+        payment_rules.give_back(draft, excess, MONEY_CAME_BACK, Refunded(draft).unpaid())
 
 
 def _compare(draft: Draft, attempt: int, origin: RefundOrigin, least: int, most: int) -> None:

@@ -114,7 +114,16 @@ async def mark_paid(visit: Visit) -> None:
 
 
 async def refund(visit: Visit) -> None:
-    body = {"amount": _money(visit), "reason": visit.text("reason"), "goodwill": bool(visit.text("goodwill"))}
+    lines = visit.pieces(may_be_none=True)
+    for name in visit.form:
+        if name.startswith("reduction:") and visit.text(name):
+            lines.append({"sku": name.partition(":")[2], "amount": _money(visit, name)})
+    body: dict[str, Any] = {name: _money(visit, name) for name in ("shipping", "amount") if visit.text(name)}
+    if lines:
+        body["lines"] = lines
+    if ("lines" in body or "shipping" in body) + ("amount" in body) + ("everything" in visit.form) != 1:
+        raise Refusal("refund_unclear")
+    body["reason"] = visit.text("reason")
     await visit.command(order_path(visit, "/refunds"), body)
     visit.say(N_("The refund is on its way to the provider."))
 

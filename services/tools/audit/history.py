@@ -44,7 +44,7 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
     "refund": {
         "": ("pending", "succeeded"),  # the last one if somebody made it at the provider
         "pending": ("succeeded", "failed"),
-        "succeeded": ("failed",),  # if the money came back
+        "succeeded": ("failed",),  # if the money came back, or never reached the customer
         "failed": ("settled_outside",),
     },
     "shipment": {

@@ -209,18 +209,17 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("ended_settled")
 def ended_settled(case: Case) -> Iterator[Difference]:
     """The shop keeps no money of a cancelled or expired order. All captured money is refunded, unless a refund failed,
-    and no payment holds money or is unfinished. A cancelled order has a pending refund only if money came back, or
-    came late."""
+    and no payment holds money or is unfinished. A cancelled order has a pending refund only if a refund has failed,
+    or money came late."""
     order = case.order
     if order.state not in ("cancelled", "expired"):
         return
     failed = any(refund.state == "failed" for refund in case.refunds)
     if order.captured != order.refunded and not failed:
         yield Difference(case.key, f"{order.captured} refunded", order.refunded)
-    came_back = any(refund.state == "failed" and refund.origin != "shop" for refund in case.refunds)
     states = [event.type for event in case.events]
     came_late = "order.cancelled" in states and "payment.captured" in states[states.index("order.cancelled") :]
-    if order.state == "cancelled" and order.refunds_pending and not (came_back or came_late):
+    if order.state == "cancelled" and order.refunds_pending and not (failed or came_late):
         yield Difference(case.key, "no refund pending", order.refunds_pending)
     for payment in case.payments:
         if payment.state in HOLDING:

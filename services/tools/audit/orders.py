@@ -28,6 +28,7 @@ from services.tools.audit import (  # imported because they declare the checks o
     history,  # noqa: F401
     missing_jobs,  # noqa: F401
     money,  # noqa: F401
+    refunds,  # noqa: F401
 )
 from services.tools.audit.customers import CardTests
 from services.tools.audit.findings import declare

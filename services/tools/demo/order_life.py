@@ -76,7 +76,7 @@ class OrderLife:
     async def _refund_part(self) -> None:
         with self._report.step("refund a part for a late delivery") as step:
             amount = self._price // 5
-            refund = {"amount": amount, "reason": "it came late", "goodwill": True}
+            refund = {"amount": amount, "reason": "it came late"}
             await self._by_staff("refunds", refund)
             await self._until_event("refund.succeeded")
             order = await self._order(payment_status="partially_refunded", refunded=amount)

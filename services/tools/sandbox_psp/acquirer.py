@@ -167,6 +167,12 @@ class Acquirer:
         charge = rules.end_chargebacks(self._books.charge(charge_id), is_won=is_won)
         return self._tell(f"charge.chargeback_{'won' if is_won else 'lost'}", charge)
 
+    def fail_refund(self, refund: Refund) -> Refund:
+        """Let a refund fail after it has succeeded. Raises `Refusal`."""
+        charge, refund = rules.fail_refund(self._books.charge(refund.charge), refund)
+        self._commit(Change(charge, refund, event=self._event("refund.failed", refund.key, charge, refund)))
+        return refund
+
     def _tell(self, event_type: str, charge: Charge) -> Charge:
         self._commit(Change(charge, event=self._event(event_type, charge.key, charge)))
         return charge

@@ -14,7 +14,7 @@ from services.tools.sandbox_psp.bodies import ChargebackBody, VerdictBody, json_
 from services.tools.sandbox_psp.books import CHARGE, REFUND, Books, page
 from services.tools.sandbox_psp.failures import TOKENS, Failures, Settings
 from services.tools.sandbox_psp.operations import Operations
-from services.tools.sandbox_psp.records import Charge, charge_body, encode
+from services.tools.sandbox_psp.records import Charge, Refund, charge_body, encode
 from services.tools.sandbox_psp.rules import Refusal
 from services.tools.sandbox_psp.webhooks import Webhooks
 
@@ -47,10 +47,14 @@ class Lists:
         return json_answer(encode(charge_body(charge, self._operations.actions_url(request))))
 
     async def read_refund(self, request: web.Request) -> web.Response:
-        refund = self._books.refunds.get(request.match_info["refund"])
-        if refund is None:
-            raise Refusal(404, "not_found", "There is no such refund")
-        return json_answer(encode(refund))
+        return json_answer(encode(_refund(request, self._books)))
+
+
+def _refund(request: web.Request, books: Books) -> Refund:
+    refund = books.refunds.get(request.match_info["refund"])
+    if refund is None:
+        raise Refusal(404, "not_found", "There is no such refund")
+    return refund
 
 
 def _page(request: web.Request, records: Mapping[str, Any], kind: str) -> tuple[list[Any], bool]:
@@ -119,6 +123,9 @@ class Control:
     async def end_chargebacks(self, request: web.Request) -> web.Response:
         body = await read_body(request, VerdictBody)
         return self._charge(request, self._acquirer.end_chargebacks(request.match_info["charge"], is_won=body.won))
+
+    async def fail_refund(self, request: web.Request) -> web.Response:
+        return json_answer(encode(self._acquirer.fail_refund(_refund(request, self._books))))
 
     def _charge(self, request: web.Request, charge: Charge) -> web.Response:
         return json_answer(encode(charge_body(charge, self._operations.actions_url(request))))

@@ -93,6 +93,13 @@ def settle_refund(charge: Charge, refund: Refund, fails: bool) -> tuple[Charge, 
     return back, structs.replace(refund, status=RefundStatus.FAILED)
 
 
+def fail_refund(charge: Charge, refund: Refund) -> tuple[Charge, Refund]:
+    """Let a refund fail after it has succeeded: the customer's bank sends the money back."""
+    if refund.status is not RefundStatus.SUCCEEDED:
+        raise Refusal(409, "refund_state", f"A refund that is {refund.status} cannot fail later")
+    return settle_refund(charge, structs.replace(refund, status=RefundStatus.PENDING), fails=True)
+
+
 def lapse(charge: Charge) -> Charge:
     """Let an authorisation expire, because nobody captured it in time."""
     if charge.status is not ChargeStatus.AUTHORISED:

@@ -259,7 +259,7 @@ class Staff:
             path = f"/v1/orders/{{}}/shipments/{{}}/{ending}"
             await self._change("shipment", path, order_id, shipment["number"], body=body)
         if self._happens(0.1):
-            body = {"amount": self._chance.randint(1, 300), "reason": "it came late", "goodwill": self._happens(0.5)}
+            body = {"amount": self._chance.randint(1, 300), "reason": "it came late"}
             await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
 
     async def _attend(self, order: Any) -> None:

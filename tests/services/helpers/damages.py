@@ -149,6 +149,36 @@ async def given_twice_though_not_given_back(it: Damaged) -> str:
     return await it.set(it.part("payment", "in parts"), given_twice=1)
 
 
+@damage("refund_split")
+async def a_refund_without_its_tax(it: Damaged) -> str:
+    return await it.set(it.part("refund", "returned"), by_rate=[])
+
+
+@damage("refund_tax")
+async def tax_refunded_that_was_not_paid(it: Damaged) -> str:
+    key = it.part("refund", "returned")
+    amount = (await it.read(key))["amount"]
+    await it.set(key, by_rate=[{"rate": 1, "net": amount - 1, "tax": 1, "gross": amount}])
+    return it.order("returned")
+
+
+@damage("refund_goods")
+async def a_refund_for_goods_that_were_not_ordered(it: Damaged) -> str:
+    await it.set(it.part("refund", "returned"), lines=[{"sku": "vase", "quantity": 1, "amount": 1}])
+    return it.order("returned")
+
+
+@damage("refunded_shipped")
+async def shipped_after_its_refund(it: Damaged) -> str:
+    shipment = it.part("shipment", "returned")
+    sku = (await it.read(shipment))["lines"][0]["sku"]
+    await it.set(it.part("refund", "returned"), lines=[{"sku": sku, "quantity": 0, "amount": LARGEST}])
+    await it.set(
+        (await it.keys(f"orders/order-event/{it.orders['returned']}/"))[-1], type="shipment.shipped", data={"number": 1}
+    )
+    return shipment
+
+
 @damage("order_authorised")
 async def another_sum_of_authorisations(it: Damaged) -> str:
     return await it.set(it.order("in parts"), authorised=7999)

@@ -26,7 +26,8 @@ from hypothesis.stateful import (
 
 import kvstore
 from kvstore import Job
-from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.orders import CaptureMode, LineItem, RefundLine
+from services.contracts.prices import Quote
 from services.contracts.states import OrderState
 from services.orders import erasure
 from services.orders.actions import overview_of
@@ -123,18 +124,22 @@ class OrderRules(RuleBasedStateMachine):
             self.deliver(2)
 
     def place(self, quantities: list[int], prices: list[int]) -> None:
-        """Place an order like `placement.py`."""
+        """Place an order without tax and shipping."""
         lines = tuple(
             OrderLine(sku, sku, count, price, count * price)
             for sku, count, price in zip(SKUS, quantities, prices, strict=False)
         )
-        total = sum(line.total for line in lines)
+        self.place_quoted(lines, calculate([Item(line.unit_price, line.quantity, 0) for line in lines]).quote)
+
+    def place_quoted(self, lines: tuple[OrderLine, ...], quote: Quote) -> None:
+        """Place an order like `placement.py`."""
+        total = sum(line.total for line in lines) + sum(part.gross for part in quote.shipping)
         state, held = (
             (OrderState.PENDING_PAYMENT, StockHeld.RESERVED) if total else (OrderState.CONFIRMED, StockHeld.ALLOCATED)
         )
         order = Order(
             ORDER_ID, number_of(ORDER_ID), 7, state, "EUR", lines, total, 1, EXPIRES_MS, 1, held, events=1,
-            quote=calculate([Item(line.unit_price, line.quantity, 0) for line in lines]).quote,
+            quote=quote,
         )  # fmt: skip
         writes: list[kvstore.Operation] = [
             kvstore.Put(b"orders/order/12", encode(order)),
@@ -202,12 +207,25 @@ class OrderRules(RuleBasedStateMachine):
     def capture(self, attempt: int, amount: int | None) -> None:
         self.command(lambda draft: payment_rules.capture(draft, attempt, amount))
 
-    @rule(amount=st.none() | st.integers(1, 30), is_goodwill=st.booleans())
-    def refund(self, amount: int | None, is_goodwill: bool = False) -> None:
+    @rule(amount=st.none() | st.integers(1, 30))
+    def refund(self, amount: int | None) -> None:
         before = self.order
-        if self.command(lambda draft: payment_rules.refund(draft, amount, "late", is_goodwill=is_goodwill)):
+        if self.command(lambda draft: payment_rules.refund(draft, amount, "late")):
             rest = before.captured - before.refunded
             assert self.order.refunded - before.refunded == (rest if amount is None else amount) <= rest
+
+    @rule(sku=st.sampled_from(SKUS), count=quantity, is_amount=st.booleans())
+    def refund_line(self, sku: str, count: int, is_amount: bool = False) -> None:
+        line = RefundLine(sku, 0, count) if is_amount else RefundLine(sku, count, 0)
+        self.command(lambda draft: payment_rules.refund(draft, None, "broken", [line]))
+
+    @rule(number=st.integers(1, 4))
+    def a_refund_fails_later(self, number: int) -> None:
+        found = self.full_order()
+        refund = found.refunds.get(number)
+        if refund is not None and refund.state == "succeeded" and refund.origin == "shop":
+            self.account(found.payments[refund.attempt]).refunds[refund.request_key] = (refund.amount, "failed")
+            self.apply(lambda draft: payment_rules.refund_failed(draft, number, "refund_failed"))
 
     @rule(number=st.integers(1, 4))
     def settle_outside(self, number: int) -> None:
@@ -231,19 +249,16 @@ class OrderRules(RuleBasedStateMachine):
             self.no_more_went_back_than_they_still_had(before, {sku: count})
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
-        """Check refunds. `gone` are the pieces that were cancelled or came back. The goods that stay must be paid for
-        as far as they were before. Of the money that the customer paid beyond that, no more may be kept than before."""
+        """Check refunds. `gone` are the pieces that were cancelled or came back. At most their price goes back. All of
+        it does, unless an earlier refund may have been for them, or the shop does not have the money."""
         order = before.order
-        paid = order.captured - sum(
-            one.amount for one in before.refunds.values() if one.state != "failed" and not one.is_goodwill
-        )
         price = sum(line.unit_price * gone.get(line.sku, 0) for line in order.lines)
-        stays = sum(line.unit_price * (line.quantity - line.cancelled - line.returned) for line in order.lines) - price
         back = self.order.refunded - order.refunded
         assert 0 <= back <= price
-        assert not back or paid - back >= stays
-        if back < min(price, order.captured - order.refunded):
-            assert paid - back <= stays
+        earlier = (one for one in before.refunds.values() if one.state != "failed")
+        may_count = any(one.origin != "shop" or any(line.sku in gone for line in one.lines) for one in earlier)
+        if order.captured >= order.owed and not may_count:
+            assert back == min(price, order.captured - order.refunded)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity)
     def ship(self, sku: str, count: int) -> None:

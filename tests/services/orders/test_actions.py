@@ -29,7 +29,8 @@ async def test_an_order_says_what_each_caller_can_do(store: kvstore.Client, tmp_
         assert set(await actions(paid.buyer)) == {"cancel", "change_address"}
         cups, leaflet = {"sku": "cup", "quantity": 2}, {"sku": "leaflet", "quantity": 1}
         of_staff = await actions(paid.staff)
-        assert (of_staff["ship"], of_staff["refund"]) == ({"lines": [cups, leaflet]}, {"amount": 2500})
+        assert of_staff["ship"] == {"lines": [cups, leaflet]}
+        assert of_staff["refund"] == {"lines": [{"sku": "cup", "quantity": 0}], "amount": 2500}
 
         await paid.did(paid.staff, f"{path}/refunds", {"reason": "all of it"})
         of_staff = await actions(paid.staff)

@@ -73,7 +73,7 @@ def test_an_answer_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRule
     rules.capture(1, 3)
     rules.work_off()
     for _ in range(3):
-        rules.refund(1, is_goodwill=True)
+        rules.refund(1)
     rules.capture(1, None)
     rules.cancel_line("pot", 2)
     rules.work_off()
@@ -86,7 +86,7 @@ def test_a_refunded_piece_is_not_refunded_again(rules: OrderRules, how: str) -> 
     """In the past, one of three cups was refunded because it was broken. When it came back, its
     price was refunded again."""
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
-    rules.refund(3)
+    rules.refund_line("cup", 1 if how == "returned" else 3, is_amount=how == "cancelled")
     for refunded in (3, 6):
         if how == "returned":
             rules.ask_to_return("cup", 1, is_accepted=True)
@@ -98,7 +98,7 @@ def test_a_refunded_piece_is_not_refunded_again(rules: OrderRules, how: str) -> 
 
 def test_the_customer_keeps_goodwill_when_goods_come_back(rules: OrderRules) -> None:
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
-    rules.refund(2, is_goodwill=True)
+    rules.refund(2)
     rules.ask_to_return("cup", 1, is_accepted=True)
     rules.receive(1, None, None, None)
     assert rules.order.refunded == 2 + 3
@@ -106,7 +106,7 @@ def test_the_customer_keeps_goodwill_when_goods_come_back(rules: OrderRules) -> 
 
 def test_staff_can_refund_more_for_a_return_than_its_pieces_cost(rules: OrderRules) -> None:
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
-    rules.refund(3)
+    rules.refund_line("cup", 1)
     rules.ask_to_return("cup", 1, is_accepted=True)
     rules.receive(1, None, None, 3)
     assert rules.order.refunded == 3 + 3
@@ -313,7 +313,7 @@ def test_after_a_full_refund_only_goodwill_lets_paid_goods_be_shipped(
     rules: OrderRules, is_goodwill: bool, shipped: list[str]
 ) -> None:
     rules.begin([1, 1], [0, 4], CaptureMode.AUTOMATIC, 2)
-    rules.refund(None, is_goodwill=is_goodwill)
+    rules.refund(4 if is_goodwill else None)
     rules.work_off()
     for sku in ("cup", "pot"):
         rules.ship(sku, 1)
@@ -323,21 +323,23 @@ def test_after_a_full_refund_only_goodwill_lets_paid_goods_be_shipped(
 @pytest.mark.parametrize(
     ("refunds", "is_shipped"),
     [
-        ([(1, True), (None, False)], False),  # because a parcel is late, then for the goods
-        ([(1, False), (None, True)], True),  # because of a scratch, then as goodwill
-        ([(3, True), ("cancel the pot", False)], True),  # as goodwill for the cup, which has not arrived yet
+        ([1, None], False),  # because a parcel is late, then for the goods
+        (["scratch", 6], True),  # because of a scratch, then as goodwill
+        ([3, "cancel the pot"], True),  # as goodwill for the cup, which has not arrived yet
     ],
 )
 def test_a_customer_with_all_money_back_gets_goods_only_as_goodwill(
-    rules: OrderRules, refunds: list[tuple[int | str | None, bool]], is_shipped: bool
+    rules: OrderRules, refunds: list[int | str | None], is_shipped: bool
 ) -> None:
     """In the past, a little goodwill before the refund of the rest was enough to have the goods shipped as well."""
     rules.begin([1, 1], [3, 4], CaptureMode.AUTOMATIC, 2)
-    for amount, is_goodwill in refunds:
-        if isinstance(amount, str):
+    for amount in refunds:
+        if amount == "scratch":
+            rules.refund_line("cup", 1, is_amount=True)
+        elif isinstance(amount, str):
             rules.cancel_line("pot", 1)
         else:
-            rules.refund(amount, is_goodwill)
+            rules.refund(amount)
         rules.work_off()
     assert rules.order.refunded == rules.order.captured == 7
     rules.ship("cup", 1)

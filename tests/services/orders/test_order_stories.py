@@ -207,7 +207,7 @@ async def test_refunds(story: OrderStory) -> None:
     do, work = story.do, story.work
     await story.begin("Refunds that fail", "captured")
     await do(refund, TOTAL + 1, "sorry")
-    await do(refund, TOTAL - 1, "late", is_goodwill=True)
+    await do(refund, TOTAL - 1, "late")
     await work(PENDING, job="refund 7-1")
     await work(SILENCE, job="refund 7-1", once=True)
     await work(SILENCE, job="refund 7-1")
@@ -221,7 +221,7 @@ async def test_refunds(story: OrderStory) -> None:
     await do(refund, TOTAL - 1, "sorry")
     await do(refund, None, "the rest")
     await work(REFUNDED, job="refund 7-1")
-    await work(job="refund 7-1")
+    await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, TOTAL)), REFUNDED, job="refund 7-1")
     await do(goods.ship, pieces(cup=1), "DHL", "1Z")
     await do(goods.ship, pieces(tea=1), "DHL", "1Z")
 

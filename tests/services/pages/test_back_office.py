@@ -56,7 +56,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("receive-1", {"pieces:cup": 1, "note": "one came"})
     await staff.submit("close-1", {"note": "the other one did not"})
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
-    await staff.submit("refund", {"amount": "2,5", "goodwill": "on"})
+    await staff.submit("refund", {"amount": "2,5"})
     await staff.waits_for("Total €90.00 Paid €90.00 Refunded €55.00", "#sums")
     assert "Nothing is left to do" in staff.text("#waits")
     assert await paid.stock_of("cup") == (6, 0, 0)
@@ -72,7 +72,7 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     await customer.waits_for("Paid €12.50", "#sums")
     await staff.open(f"/staff{customer.url.path}")
     await staff.submit("note", {"text": "She called.\r\nBe kind."})
-    await staff.submit("refund", {"reason": "sorry"})
+    await staff.submit("refund", {"reason": "sorry", "everything": "on"})
     await staff.open("/staff")
     await staff.waits_for("A refund has failed", "#attention")
     await staff.open(str(staff.page.select("#attention a")[0]["href"]))
@@ -102,8 +102,10 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
     refunded, stuck = await paid.placed(), await paid.placed()
     await paid.paid(refunded)
     await paid.becomes(refunded, payment_status="paid")
-    await (await staff.open(f"/staff/orders/{refunded['id']}")).submit("refund", {"reason": "all of it"})
-    assert "has to cancel the rest" in staff.text("#waits")
+    await (await staff.open(f"/staff/orders/{refunded['id']}")).submit(
+        "refund", {"reason": "all of it", "everything": "on"}
+    )
+    assert "has to cancel them" in staff.text("#waits")
     assert staff.forms() & {"ship", "cancel"} == {"cancel"}
 
     await paid.stop_workers()

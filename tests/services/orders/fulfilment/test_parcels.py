@@ -185,7 +185,7 @@ async def test_an_order_that_was_refunded_as_goodwill_is_shipped(paid: PaidShop)
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.staff, f"{path}/refunds", {"reason": "we are sorry", "goodwill": True})
+    await paid.did(paid.staff, f"{path}/refunds", {"reason": "we are sorry", "amount": order["total"]})
     await paid.becomes(order, payment_status="refunded")
     await ship(paid, path, 2)
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")

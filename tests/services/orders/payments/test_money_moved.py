@@ -15,6 +15,7 @@ from services.orders.payments.provider import DeclineCode, Declined, Lookup, Res
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
+from services.tools.sandbox_psp.webhooks import Webhooks
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.job_runs import decode_job, run_of, write_of
@@ -66,6 +67,32 @@ async def test_a_refund_at_the_provider_is_noticed_and_the_order_is_not_shipped(
     await paid.did(paid.staff, f"{path}/attended")
     answer = await paid.say(paid.staff, f"{path}/shipments", SHIPMENT)
     assert answer.status == (409 if amount == 2500 else 201), await answer.text()
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+async def test_a_refund_that_fails_after_it_succeeded_is_owed_again(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch, is_told: bool
+) -> None:
+    order = await _paid(paid)
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled")
+    if not is_told:
+        monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
+    (sent,) = await paid.books.refunds("")
+    url = paid.psp.make_url(f"/control/refunds/{sent.id}/fail")
+    async with paid.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as answer:
+        assert answer.status == 200
+    if not is_told:  # the same job as in a round of reconciliation
+        await paid.did(paid.buyer, f"{path}/payments/1/complete")
+    await _needs_attention(paid, order, "refund_failed")
+    seen = await paid.get(f"{path}/overview")
+    assert (seen["order"]["refunded"], seen["owed_refunds"]) == (0, [1])
+    await _auditor_agrees(paid)
+    await paid.did(paid.staff, f"{path}/refunds", {"reason": "once more"})
+    await problem(await paid.say(paid.staff, f"{path}/refunds/1/settle-outside", {"note": "cash"}), 409, "order_state")
+    await paid.becomes(order, refunded=2500)
+    await _auditor_agrees(paid)
 
 
 async def test_an_order_that_was_refunded_at_the_provider_can_be_cancelled(paid: PaidShop) -> None:

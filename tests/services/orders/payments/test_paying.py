@@ -71,7 +71,7 @@ async def test_a_partial_refund_and_a_return(paid: PaidShop) -> None:
     )
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
 
-    late = {"amount": 500, "reason": "late", "goodwill": True}
+    late = {"amount": 500, "reason": "late"}
     refund = await paid.did(paid.staff, f"{path}/refunds", late)
     assert (refund["state"], refund["amount"], refund["goodwill"]) == ("pending", 500, True)
     await paid.becomes(order, payment_status="partially_refunded", refunded=500)

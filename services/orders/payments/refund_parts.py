@@ -1,0 +1,171 @@
+"""What a refund is for, and how much tax it gives back. These functions change nothing.
+
+Example: a lamp costs 100 and a bulb 20. Staff refund 30 for a scratch, and name the lamp. If the bulb comes back, 20
+are refunded. If the lamp comes back, 70 are refunded.
+
+- A refund names lines, or shipping, or neither. No line, and no shipping, is refunded beyond its price.
+- An amount for a line counts for those of its pieces that are cancelled or come back first.
+- A refund of the shop that names nothing is goodwill. It counts for no goods.
+- Nobody knows what a chargeback or a refund at the provider was for. It counts for any goods that go first.
+- Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.
+
+A refund that has failed counts for nothing. Amounts are in minor units, and include tax.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from services.contracts.orders import RefundLine, RefundOrigin
+from services.contracts.prices import Taxed, by_rate, first_pieces, part_of, spread, whole_line
+from services.contracts.states import RefundState
+from services.orders.order.draft import Draft
+from services.orders.order.records import OrderLine
+
+
+class Purpose(Struct, frozen=True):
+    """The lines that a refund names, and the amount that it names of the shipping costs."""
+
+    lines: tuple[RefundLine, ...] = ()
+    shipping: int = 0
+
+    @property
+    def amount(self) -> int:
+        return sum(line.amount for line in self.lines) + self.shipping
+
+    def up_to(self, amount: int) -> Purpose:
+        """Return the same purpose for at most `amount`. The first lines get their money first, and shipping last."""
+        lines = []
+        for line in self.lines:
+            share = min(line.amount, amount)
+            amount -= share
+            if share or line.quantity:
+                lines.append(replace(line, amount=share))
+        return Purpose(tuple(lines), min(self.shipping, amount))
+
+
+NO_PURPOSE: Final = Purpose()
+
+
+class Refunded:
+    """The sums of an order's refunds, as they are when this is made."""
+
+    def __init__(self, draft: Draft) -> None:
+        self._order = draft.order
+        self._refunds = [one for one in draft.refunds.values() if one.state is not RefundState.FAILED]
+        self._amounts: Counter[str] = Counter()
+        self._pieces: Counter[str] = Counter()
+        for refund in self._refunds:
+            for line in refund.lines:
+                self._amounts[line.sku] += line.amount
+                self._pieces[line.sku] += 0 if line.is_cancelled else line.quantity
+        self._shipping = _less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
+        self._by_others = sum(one.amount for one in self._refunds if one.origin is not RefundOrigin.SHOP)
+
+    @property
+    def shipping_left(self) -> int:
+        """The part of the shipping costs that can still be refunded."""
+        return sum(part.gross for part in self._shipping)
+
+    def left(self, line: OrderLine) -> int:
+        """Return the part of a line's total that can still be refunded."""
+        return line.total - line.uncharged - self._amounts[line.sku]
+
+    def pieces(self, line: OrderLine) -> int:
+        """Return how many shipped pieces of a line were refunded."""
+        return min(self._pieces[line.sku], line.shipped)
+
+    def price_of(self, line: OrderLine, count: int) -> int:
+        """Return the amount to refund for `count` more shipped pieces of a line."""
+        before = line.cancelled + self.pieces(line)
+        return min(first_pieces(line, before + count) - first_pieces(line, before), self.left(line))
+
+    def may_ship(self, line: OrderLine) -> bool:
+        """Return whether pieces of a line may be shipped. They may not if its price has gone back, except as
+        goodwill."""
+        order = self._order
+        if not line.total:
+            return True
+        if self._by_others and order.refunded >= order.captured and self._by_others > self.unpaid().amount:
+            return False
+        is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
+        return not is_reduced_to_nothing and self._pieces[line.sku] + line.cancelled < line.quantity
+
+    def everything(self, *, is_cancelled: bool) -> Purpose:
+        """Return all that can still be refunded."""
+        lines = (
+            RefundLine(line.sku, line.quantity - line.cancelled - self.pieces(line), left, is_cancelled)
+            for line in self._order.lines
+            if (left := self.left(line))
+        )
+        return Purpose(tuple(lines), self.shipping_left)
+
+    def unpaid(self, first: Sequence[RefundLine] = ()) -> Purpose:
+        """Return the money for cancelled and returned pieces that no refund names yet. If no piece stays, this includes
+        shipping. The lines of `first` come first, with their numbers of pieces."""
+        lines = {one.sku: one for one in first}
+        for line in self._order.lines:
+            kept = line.total - first_pieces(line, line.cancelled + max(line.returned, self.pieces(line)))
+            amount = max(0, self.left(line) - kept)
+            lines[line.sku] = replace(lines.get(line.sku) or RefundLine(line.sku, 0, 0), amount=amount)
+        is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)
+        return Purpose(tuple(one for one in lines.values() if one.amount), self.shipping_left if is_all_gone else 0)
+
+    def overpaid(self) -> int:
+        """Return what the customer has paid for goods that were cancelled or came back, and has not got back."""
+        not_captured = max(0, self._order.owed - self._order.captured)
+        return max(0, self.unpaid().amount - self._by_others - not_captured)
+
+    def allows(self, purpose: Purpose) -> bool:
+        """Return whether enough is left of each part that `purpose` names."""
+        left = {line.sku: self.left(line) for line in self._order.lines}
+        return purpose.shipping <= self.shipping_left and all(one.amount <= left[one.sku] for one in purpose.lines)
+
+    def split(self, amount: int, purpose: Purpose) -> tuple[tuple[Taxed, ...], tuple[Taxed, ...]]:
+        """Return `shipping` and `by_rate` of a new refund.
+
+        A line and the shipping costs have their own rates. Money that names nothing is spread over what is left at each
+        rate. So is the money of a line, as far as such refunds have used up its rate."""
+        order = self._order
+        lines = {line.sku: line for line in order.lines}
+        paid = (part_of(whole_line(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
+        left = _less([*paid, *order.quote.shipping], (part for one in self._refunds for part in one.by_rate))
+        shipping = _spread_over(self._shipping, purpose.shipping)
+        named = list(shipping)
+        for one in purpose.lines:
+            line = lines[one.sku]
+            named.append(part_of(whole_line(line), line.total - self.left(line), one.amount))
+        most = {part.rate: part for part in left}
+        parts = [_within(part, most[part.rate]) for part in by_rate(named)]
+        parts += _spread_over(_less(left, parts), amount - sum(part.gross for part in parts))
+        return shipping, by_rate(part for part in parts if part.gross)
+
+
+def overpaid(draft: Draft) -> int:
+    """Return `Refunded.overpaid`. The usual order has no piece that is gone, and needs no sums."""
+    is_any_gone = any(line.cancelled or line.returned for line in draft.order.lines)
+    return Refunded(draft).overpaid() if is_any_gone else 0
+
+
+def _less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:
+    """Return what is left at each rate. Neither the net amount nor the tax is below 0."""
+    rests = by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in taken)])
+    return by_rate(Taxed(one.rate, net := max(0, one.net), tax := max(0, one.tax), net + tax) for one in rests)
+
+
+def _spread_over(left: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:
+    """Return `amount` with its tax, in proportion to what is left at each rate."""
+    shares = spread(amount, [part.gross for part in left])
+    return tuple(part_of(part, 0, share) for part, share in zip(left, shares, strict=True) if share)
+
+
+def _within(part: Taxed, left: Taxed) -> Taxed:
+    """Return as much of `part` as is left at its rate. So the last part gets exactly the tax that is left."""
+    gross = min(part.gross, left.gross)
+    tax = min(max(part_of(part, 0, gross).tax, gross - left.net), left.tax)
+    return Taxed(part.rate, gross - tax, tax, gross)

@@ -1,0 +1,167 @@
+"""What refunds are for, and their tax. The auditor checks each step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from services.contracts.orders import CaptureMode, RefundLine
+from services.contracts.prices import PriceMode, Taxed, by_rate, whole_line
+from services.orders.order.draft import Draft
+from services.orders.order.records import OrderLine
+from services.orders.payments import payment_rules
+from services.orders.payments.refund_parts import Refunded
+from services.orders.prices.calculation import Discount, Item, calculate
+from tests.length import length
+from tests.services.orders.order_rules import SKUS, OrderRules
+
+
+@contextmanager
+def sold(
+    items: list[Item],
+    mode: PriceMode = PriceMode.GROSS,
+    percent: int = 0,
+    shipping: int = 0,
+    capture: CaptureMode = CaptureMode.AUTOMATIC,
+) -> Iterator[OrderRules]:
+    """Yield a paid order that may have any number of refunds."""
+    priced = calculate(items, mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
+    lines = tuple(
+        OrderLine(
+            sku, sku, item.quantity, line.unit_price, line.total, discount=line.discount, rate=line.rate, tax=line.tax
+        )
+        for sku, item, line in zip(SKUS, items, priced.lines, strict=False)
+    )
+    rules = OrderRules()
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(payment_rules, "REFUNDS_MAX", 1000)
+            rules.place_quoted(lines, priced.quote)
+            rules.pay(capture)
+            rules.work_off()
+            yield rules
+            rules.the_auditor_finds_nothing()
+    finally:
+        rules.teardown()
+
+
+def deliver_all(rules: OrderRules) -> None:
+    for number, line in enumerate(rules.order.lines, 1):
+        rules.ship(line.sku, line.quantity)
+        rules.deliver(number)
+
+
+def send_back(rules: OrderRules, sku: str, count: int = 1) -> None:
+    rules.ask_to_return(sku, count, is_accepted=True)
+    rules.receive(rules.order.returns, None, None, None)
+
+
+def given_back(rules: OrderRules) -> tuple[Taxed, ...]:
+    refunds = rules.full_order().refunds.values()
+    return by_rate(part for one in refunds if one.state != "failed" for part in one.by_rate)
+
+
+items = st.builds(Item, st.integers(5, 5000), st.integers(1, 3), st.sampled_from([0, 5500, 7000, 19000, 27000]))
+NAMED = ["piece", "reduction", "shipping", "return", "cancel", "fail"]
+UNNAMED = ["goodwill", "charge back", "refund", "win", "settle"]
+
+
+@pytest.mark.parametrize("kinds", [NAMED, NAMED + UNNAMED], ids=["named", "any"])
+@settings(max_examples=length(short=30, long=1500), deadline=None, suppress_health_check=list(HealthCheck))
+@given(
+    items=st.lists(items, min_size=2, max_size=3),
+    mode=st.sampled_from(PriceMode),
+    percent=st.sampled_from([0, 10, 33]),
+    shipping=st.sampled_from([0, 1, 495]),
+    data=st.data(),
+)
+def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
+    kinds: list[str], items: list[Item], mode: PriceMode, percent: int, shipping: int, data: st.DataObject
+) -> None:
+    steps = st.tuples(st.sampled_from(kinds), st.sampled_from(SKUS[: len(items)]), st.integers(1, 400))
+    with sold(items, mode, percent, shipping) as rules:
+        for number, line in enumerate(rules.order.lines, 1):
+            rules.ship(line.sku, max(1, line.quantity - 1))
+            rules.deliver(number)
+
+        def refund(*lines: RefundLine, shipping: int = 0) -> None:
+            rules.command(lambda draft: payment_rules.refund(draft, None, "", lines, shipping))
+
+        for kind, sku, amount in data.draw(st.lists(steps, min_size=4, max_size=12)):
+            match kind:
+                case "piece":
+                    refund(RefundLine(sku, 1, 0))
+                case "reduction":
+                    refund(RefundLine(sku, 0, amount))
+                case "shipping":
+                    refund(shipping=amount)
+                case "return":
+                    send_back(rules, sku)
+                case "cancel":
+                    rules.cancel_line(sku, 1)
+                case "fail":
+                    rules.a_refund_fails_later(amount % 4 + 1)
+                case "settle":
+                    rules.settle_outside(amount % 4 + 1)
+                case "goodwill":
+                    rules.refund(amount)
+                case _:
+                    rules.money_moves_without_us(amount, kind)
+            rules.work_off()
+        if kinds is NAMED:
+            left = Refunded(Draft(rules.full_order(), 0))
+            for line in data.draw(st.permutations(rules.order.lines)):
+                if left.left(line):
+                    refund(RefundLine(line.sku, 0, left.left(line)))
+            if left.shipping_left:
+                refund(shipping=left.shipping_left)
+        else:
+            rules.refund(None)
+        assert rules.order.refunded == rules.order.total
+        assert given_back(rules) == tuple(part for part in rules.order.quote.by_rate if part.gross)
+
+
+LAMP_AND_BULB = [Item(10000, 1, 19000), Item(2000, 1, 7000)]  # with the SKUs cup and pot
+
+
+def test_a_reduction_counts_only_for_its_line_and_shipping_goes_back_last() -> None:
+    with sold(LAMP_AND_BULB, shipping=600) as rules:
+        deliver_all(rules)
+        rules.refund_line("cup", 3000, is_amount=True)
+        send_back(rules, "pot")
+        send_back(rules, "cup")
+        scratch, bulb, lamp = rules.full_order().refunds.values()
+        assert scratch.by_rate == (Taxed(19000, 2521, 479, 3000),)
+        assert (bulb.lines, bulb.by_rate) == ((RefundLine("pot", 1, 2000),), (whole_line(rules.order.lines[1]),))
+        assert (lamp.lines, lamp.shipping) == ((RefundLine("cup", 1, 7000),), rules.order.quote.shipping)
+
+
+def test_a_line_whose_price_was_refunded_is_not_shipped() -> None:
+    with sold(LAMP_AND_BULB) as rules:
+        rules.refund_line("pot", 2000, is_amount=True)
+        rules.ship("pot", 1)
+        rules.ship("cup", 1)
+        rules.cancel_line("pot", 1)
+        assert ([line.shipped for line in rules.order.lines], rules.order.refunded) == ([1, 0], 2000)
+
+
+def test_a_broken_piece_that_was_refunded_does_not_pay_for_a_cancelled_one() -> None:
+    with sold([Item(300, 3, 0)]) as rules:
+        rules.ship("cup", 1)
+        rules.refund_line("cup", 1)
+        rules.cancel_line("cup", 1)
+        assert rules.order.refunded == 600
+
+
+def test_a_chargeback_gives_back_no_tax_of_goods_that_were_never_charged() -> None:
+    with sold(LAMP_AND_BULB, capture=CaptureMode.MANUAL) as rules:
+        rules.cancel_line("pot", 1)
+        rules.capture(1, None)
+        rules.work_off()
+        rules.money_moves_without_us(10000, "charge back")
+        rules.work_off()
+        assert given_back(rules) == (whole_line(rules.order.lines[0]),)
