@@ -256,7 +256,8 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill
     customer's bank (a chargeback).
 
     `lines` and `shipping` say what the money is for. `goodwill`: the shop made it, and named neither. `by_rate` splits
-    the whole amount by tax rate. A refund that has succeeded can still fail, days later."""
+    the whole amount by tax rate. A refund that has succeeded can still fail, days later. `to_credit`: the customer
+    gets store credit, and the provider of the payment gives nothing back."""
 
     order_id: int
     number: int
@@ -270,6 +271,7 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill
     note: str | None
     is_goodwill: bool
     origin: RefundOrigin
+    to_credit: bool
     lines: tuple[RefundLine, ...]
     shipping: tuple[Taxed, ...]
     by_rate: tuple[Taxed, ...]

@@ -26,6 +26,7 @@ from msgspec import Struct
 
 import kvstore
 from kvstore import Again, Job, JobRun, Park
+from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, PaymentState, RefundState
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
@@ -34,6 +35,7 @@ from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Dra
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Payment
 from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.loading import by_name
 from services.orders.payments.provider import (
     Ability,
@@ -328,7 +330,10 @@ class OrderJobs:
         payment = found.payments[asked.attempt]
         request = Refund(key=asked.request_key, amount=asked.amount, currency=asked.currency, charge=payment.charge)
         lookup = Lookup(asked.request_key, asked.created_ms, payment.charge, asked.provider_id)
-        result = await self._result_of(run, payment, self._provider(payment).refund, request, lookup)
+        if asked.to_credit:
+            result = await self._grant(payment, request)
+        else:
+            result = await self._result_of(run, payment, self._provider(payment).refund, request, lookup)
 
         def decide(draft: Draft) -> None:
             match result:
@@ -344,6 +349,14 @@ class OrderJobs:
                     raise Again(PROVIDER_PENDING)
 
         await self._orders.finish(run, order_id, decide, found)
+
+    async def _grant(self, payment: Payment, request: Refund) -> Result | ProviderRefused:
+        """Give a refund as store credit. The user service never forgets a key, so the request is sent without asking
+        first. Raises `Again`."""
+        provider = self._providers.get(credit.PROVIDER)
+        if not isinstance(provider, StoreCredit):
+            raise Again(PROVIDER_MISSING)
+        return await self._ask(payment, partial(provider.grant, payment.user_id), request)
 
     # --- requests to the provider -------------------------------------------------------------------------------------
 

@@ -283,6 +283,7 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     - `attempt`: the payment that is refunded. `return_number`: the return that the refund is for, or 0.
     - `note`: how the money was given back by other means, after the refund had failed.
     - `lines`, `shipping`: what the money is for. `by_rate`: the whole amount by tax rate (`refund_parts.py`).
+    - `to_credit`: the customer gets store credit. So the refund is not on the books of the payment's provider.
     - `request_key`: if `origin` is not the shop, the key was never sent.
     """
 
@@ -303,6 +304,7 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     failure: str = ""
     note: str = ""
     origin: RefundOrigin = RefundOrigin.SHOP
+    to_credit: bool = False
     lines: tuple[RefundLine, ...] = ()
     shipping: tuple[Taxed, ...] = ()
     by_rate: tuple[Taxed, ...] = ()

@@ -18,6 +18,7 @@ from aiohttp import web
 from msgspec import Meta
 
 import kvstore
+from services.contracts import credit
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, CaptureMode, PaymentBody, PaymentMethodBody, RefundBody, RefundLine
 from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, LIVE, RefundState
@@ -129,12 +130,15 @@ class RefundLineInput(RequestBody, frozen=True):
 class RefundInput(RequestBody, frozen=True):
     """A refund. It names `lines`, an amount of the `shipping` costs, or both. Or it has only an `amount`. That is
     goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
-    them, all money goes back that was not refunded yet. Amounts are in minor units, with tax."""
+    them, all money goes back that was not refunded yet. Amounts are in minor units, with tax.
+
+    With `to_credit` the customer gets store credit, however the order was paid."""
 
     reason: Text
     lines: Annotated[tuple[RefundLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)] | None = None
     shipping: Amount | None = None
     amount: Amount | None = None
+    to_credit: bool = False
 
 
 class SettlementInput(RequestBody, frozen=True):
@@ -275,7 +279,14 @@ class PaymentEndpoints:
         {201: RefundBody},
         access=Access.STAFF,
         idempotent=True,
-        problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
+        problems=(
+            "order_state",
+            "not_in_order",
+            "amount_too_large",
+            "too_many_refunds",
+            "customer_erased",
+            "payment_method_unavailable",
+        ),
     )
     async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Answer:
         """Refund an order, or part of its price
@@ -284,8 +295,14 @@ class PaymentEndpoints:
         shipped, cancel them.
         """
         lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
-        rule, shipping = payment_rules.refund, body.shipping or 0
-        return await self._orders.change(call.command, call.caller, id, rule, body.amount, body.reason, lines, shipping)
+
+        def refund(draft: Draft) -> Refund:
+            if body.to_credit and credit.PROVIDER not in self._methods.providers:
+                raise Problem("payment_method_unavailable", "The shop has no store credit: refund the payment instead")
+            new = payment_rules.refund(draft, body.amount, body.reason, lines, body.shipping or 0)
+            return payment_rules.to_credit(draft, new) if body.to_credit else new
+
+        return await self._orders.change(call.command, call.caller, id, refund)
 
     @post(
         "/v1/orders/{id}/refunds/{number}/settle-outside",

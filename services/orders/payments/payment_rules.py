@@ -262,6 +262,16 @@ def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
     return Purpose(tuple(named.values()), shipping)
 
 
+def to_credit(draft: Draft, new: Refund) -> Refund:
+    """Give a refund as store credit. It must have been made in this draft. Raises `Problem`: `customer_erased`,
+    `payment_method_unavailable`."""
+    if is_guest(draft.order.user_id):
+        raise Problem("payment_method_unavailable", "A guest has no account for store credit: refund the payment")
+    if draft.order.forget_by_ms:
+        raise Problem("customer_erased", "Nobody could spend this store credit: refund the payment instead")
+    return draft.put(new, to_credit=True)
+
+
 def check_refund_count(draft: Draft) -> None:
     """Raise `Problem` `too_many_refunds` if staff may not add another refund."""
     if draft.order.refunds >= REFUNDS_MAX:
@@ -371,7 +381,8 @@ def release(draft: Draft) -> None:
 
 def waits_for_staff(draft: Draft, refund: Refund) -> bool:
     """Return whether staff have to send the money of a pending refund, because no provider does."""
-    return refund.state is RefundState.PENDING and draft.payments[refund.attempt].flow.is_by_hand
+    is_by_hand = draft.payments[refund.attempt].flow.is_by_hand and not refund.to_credit
+    return refund.state is RefundState.PENDING and is_by_hand
 
 
 def leave_to_staff(draft: Draft, number: int) -> None:

@@ -48,7 +48,7 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     if charge.captured > payment.captured and PAYMENT.allows(payment.state, PaymentEvent.CAPTURE):
         draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured - payment.captured)
         payment_rules.captured(draft, attempt, charge)
-    ours = [one for one in draft.refunds.values() if one.attempt == attempt and one.origin is RefundOrigin.SHOP]
+    ours = [one for one in _of_charge(draft.refunds.values(), attempt) if one.origin is RefundOrigin.SHOP]
     sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
     pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
     by_others = charge.refunded - sure
@@ -66,9 +66,14 @@ def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, na
     """Return the refunds of the shop that have succeeded, and may have failed since. If the charge has another sum of
     refunds than the records, these are all. Otherwise it is only the one with the number `named`. Ask the provider
     about them before `reconcile`, which would take the difference for a change by somebody else."""
-    known = [one for one in refunds if one.attempt == attempt and one.state is RefundState.SUCCEEDED]
+    known = [one for one in _of_charge(refunds, attempt) if one.state is RefundState.SUCCEEDED]
     differs = charge.refunded != sum(one.amount for one in known if one.origin is not RefundOrigin.CHARGEBACK)
     return [one for one in known if one.origin is RefundOrigin.SHOP and (differs or one.number == named)]
+
+
+def _of_charge(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
+    """Return the refunds of a payment that concern its provider. Store credit comes from the user service."""
+    return [one for one in refunds if one.attempt == attempt and not one.to_credit]
 
 
 def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
@@ -110,7 +115,7 @@ def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record the money that the customer got back twice: the shop refunded it, and it also went back at the provider.
     Tell staff only when the amount changes."""
     payment = draft.payments[attempt]
-    known = (one for one in draft.refunds.values() if one.attempt == attempt and one.state is RefundState.SUCCEEDED)
+    known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
     twice = max(0, charge.refunded + charge.charged_back - sum(one.amount for one in known))
     if twice != payment.given_twice:
         draft.want_attention(GIVEN_TWICE if twice > payment.given_twice else MONEY_CAME_BACK)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from services.contracts.orders import NoteBody, OrderBody
+from services.contracts import credit
+from services.contracts.orders import NoteBody, OrderBody, PaymentMethodBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages.backend import Refusal
@@ -74,11 +75,12 @@ async def show_orders(visit: Visit) -> View:
 async def show_order(visit: Visit) -> View:
     view = await read_order(visit, with_details=True)
     order = view.order
-    notes, customer, parked, waiting = await asyncio.gather(
+    notes, customer, parked, waiting, methods = await asyncio.gather(
         visit.orders.get(order_path(visit, "/notes"), list[NoteBody]),
         visit.optional(visit.users, visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody)),
         visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody], limit=_JOBS_READ),
         visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_READ),
+        visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=1, currency=order.currency),
     )
 
     def is_ours(job: ParkedJobBody | WaitingJobBody) -> bool:
@@ -89,6 +91,7 @@ async def show_order(visit: Visit) -> View:
         view=view,
         notes=notes,
         customer=customer,
+        has_credit=not is_guest(order.user_id) and any(one.provider == credit.PROVIDER for one in methods),
         parked=list(filter(is_ours, parked.data)),
         waiting=list(filter(is_ours, waiting.data)),
     )
@@ -124,8 +127,12 @@ async def refund(visit: Visit) -> None:
     if ("lines" in body or "shipping" in body) + ("amount" in body) + ("everything" in visit.form) != 1:
         raise Refusal("refund_unclear")
     body["reason"] = visit.text("reason")
+    body["to_credit"] = "to_credit" in visit.form
     await visit.command(order_path(visit, "/refunds"), body)
-    visit.say(N_("The refund is on its way to the provider."))
+    if body["to_credit"]:
+        visit.say(N_("The refund goes to the customer's store credit."))
+    else:
+        visit.say(N_("The refund is on its way to the provider."))
 
 
 async def ship(visit: Visit) -> None:

@@ -200,7 +200,7 @@ class BooksPass:
         if payment.state == "created" or payment.failure == "withdrawn":
             self._findings.add(CHARGE_UNKNOWN, key, f"no charge, because the payment is {payment.state}", charge.id)
             return
-        all_back = [one for one in order.refunds.values() if one.attempt == payment.attempt]
+        all_back = [one for one in order.refunds.values() if one.attempt == payment.attempt and not one.to_credit]
         charged_back = sum(one.amount for one in all_back if one.origin == "chargeback" and one.state == "succeeded")
         back = [one for one in all_back if one.origin != "chargeback"]
         sure = sum(one.amount for one in back if one.state == "succeeded")
@@ -240,7 +240,7 @@ class BooksPass:
         if payment is not None and entry.user_id not in (0, payment.user_id):
             self._findings.add(REFUND_UNKNOWN, key, f"a refund to user {payment.user_id}", f"user {entry.user_id}")
         states = _ON_BOOKS.get(refund.state, (refund.state,))
-        expected = (refund.amount, refund.currency, payment.charge if payment is not None else "")
+        expected = (refund.amount, refund.currency, payment.charge if payment and not refund.to_credit else "")
         if (entry.amount, entry.currency, entry.charge_id) != expected or entry.status not in states:
             found = f"{entry.amount} {entry.currency} of {entry.charge_id}, {entry.status}"
             self._findings.add(REFUND_AMOUNTS, key, f"{expected}, {' or '.join(states)}", found)

@@ -65,7 +65,8 @@ def forgotten_refund(case: Case) -> Iterator[Difference]:
     by_hand = {payment.attempt for payment in case.payments if payment.flow in BY_HAND}
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
-        if refund.state == "pending" and refund.attempt not in by_hand and not case.jobs.has("refund", subject):
+        needs_job = refund.to_credit or refund.attempt not in by_hand
+        if refund.state == "pending" and needs_job and not case.jobs.has("refund", subject):
             yield Difference(case.part("refund", refund.number), f"a job refund/{subject}", "none")
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import kvstore
+from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
 from services.orders.order.records import (
     ADDRESSES,
@@ -151,8 +152,8 @@ class OrderPass:
         for payment in case.payments:
             if payment.authorised and payment.provider in self.charged:
                 self.charged[payment.provider].add(f"{case.order.id}:{payment.attempt}")
-                self.refunded[payment.provider].update(
-                    f"{case.order.id}:{one.number}"
-                    for one in case.refunds
-                    if one.attempt == payment.attempt and one.state == "succeeded" and one.origin == "shop"
-                )
+        providers = {payment.attempt: payment.provider for payment in case.payments}
+        for one in case.refunds:
+            provider = credit.PROVIDER if one.to_credit else providers.get(one.attempt, "")
+            if one.state == "succeeded" and one.origin == "shop" and provider in self.refunded:
+                self.refunded[provider].add(f"{case.order.id}:{one.number}")

@@ -46,7 +46,7 @@ POLL_MAX_S: Final = 2.0
 _WAIT_S: Final = 2  # for the result of a payment, in one request
 _ACTION_TIMEOUT_S: Final = 5.0
 _ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
-_WITHOUT_CARD: Final = ("redirect", "qr", "transfer", "on_delivery")
+_WITHOUT_CARD: Final = ("redirect", "qr", "transfer", "on_delivery", "account")
 WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
 
 
@@ -275,6 +275,7 @@ class Customer:
             elif payment["state"] == "requires_action":
                 payment = await self._at_the_bank(note, payment, is_manual)
             if payment["state"] in ("captured", "partially_captured", "authorised"):
+                self._tally.outcomes["(paid with store credit)"] += payment["flow"] == "account"
                 return
             if payment["state"] == "voided":
                 raise Left("too_late_to_pay")

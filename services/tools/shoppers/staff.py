@@ -13,6 +13,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
+from services.contracts import credit
 from services.tools.seed.prices import REDUCED, TABLES
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused
@@ -25,7 +26,14 @@ DELIVERY: Final = (8, 20)  # pieces in a delivery. These are too few, so that pr
 # Returns that wait for staff. Any more are dropped.
 RETURNS_MAX: Final = 10_000
 # These problems are expected, because a customer or a worker may have changed the order first.
-_OVERTAKEN: Final = ("order_state", "not_paid", "amount_too_large", "invalid_body", "too_many_refunds")
+_OVERTAKEN: Final = (
+    "order_state",
+    "not_paid",
+    "amount_too_large",
+    "invalid_body",
+    "too_many_refunds",
+    "customer_erased",
+)
 COUPON_TWICE: Final = "HOT-TWICE"  # for each customer
 COUPON_SCARCE: Final = "HOT-SCARCE"
 COUPONS: Final = ("HOT-ALWAYS", COUPON_TWICE, COUPON_SCARCE)
@@ -261,6 +269,18 @@ class Staff:
         if self._happens(0.1):
             body = {"amount": self._chance.randint(1, 300), "reason": "it came late"}
             await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
+        if self._happens(0.15):
+            await self._refund_to_credit(order_id)
+
+    async def _refund_to_credit(self, order_id: int) -> None:
+        """Refund a delivered order as store credit, if the shop has that. Customers pay later orders with it."""
+        if (await self._account.ask("GET", "/v1/orders/{}", order_id)).body["fulfilment_status"] != "delivered":
+            return
+        offered = (await self._account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+        if any(one["provider"] == credit.PROVIDER for one in offered):
+            body = {"reason": "it was the wrong colour", "to_credit": True}
+            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
+            self._tally.outcomes["(refunds to store credit)"] += 1
 
     async def _attend(self, order: Any) -> None:
         details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body

@@ -66,7 +66,10 @@ class Pages:
 @pytest.fixture
 async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pages]:
     monkeypatch.setattr(visit, "OPTIONAL_WITHIN_S", PATIENCE_S)  # a busy machine must not look like an outage
-    async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid, AsyncExitStack() as stack:
+    async with (
+        PaidShop(store, tmp_path, with_users=True, all_methods=True, with_credit=True) as paid,
+        AsyncExitStack() as stack,
+    ):
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         await paid.shop.stock(paid.staff, "pot", 5, price=4000)
         made = Pages(store, paid, stack)

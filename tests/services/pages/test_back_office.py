@@ -207,3 +207,18 @@ async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, 
         await staff.waits_for("The shop has to send €25.00 back", "#waits")
         await staff.submit("settle-1", {"note": "sent on Monday"})
         await paid.becomes(order, state="cancelled", refunded=2500)
+
+
+async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> None:
+    staff, customer = await pages.staff(), await pages.customer()
+    await customer.buy({"pot": 1})
+    await staff.open(f"/staff{customer.url.path}")
+    await staff.waits_for("Give it as store credit")
+    await staff.submit("refund", {"amount": "20.00", "to_credit": "on", "reason": "a scratch"})
+    await (await customer.open("/account/credit")).waits_for("20.00", "#balances")
+    await (await customer.put_into_cart("cup")).open("/checkout")
+    await customer.submit("order", {**ADDRESS, "way": "store_credit"})
+    await (await customer.open("/account/credit")).waits_for("7.50", "#statement")
+    assert "You still have" in (await customer.open("/account/data")).text()
+    await (await customer.put_into_cart("cup")).open("/checkout")
+    assert "Store credit" not in customer.text()

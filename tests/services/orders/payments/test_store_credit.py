@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from kvstore import Again
 from services.contracts.credit import REQUESTS_PATH, CreditOperation, CreditRequest, CreditResult, answer_id
 from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.contract import CHECKS, Rig
@@ -101,3 +102,42 @@ async def test_only_the_two_services_believe_each_other(paid: PaidShop) -> None:
     async with TestServer(app) as stranger:
         with pytest.raises(ProviderUnknown, match="another request"):
             await StoreCredit(paid.session, str(stranger.make_url("")), CREDIT_SECRETS.copy).find(Lookup("1:1:capture"))
+
+
+async def test_a_refund_to_credit_pays_the_next_order_although_each_answer_is_lost_once(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, seen = StoreCredit._send, set()
+
+    async def lose_the_first(self: StoreCredit, request: CreditRequest, traceparent: str | None) -> CreditResult:
+        answer = await send(self, request, traceparent)
+        if request.operation and request.key not in seen:
+            seen.add(request.key)
+            raise Again("provider_unknown", 0.0)
+        return answer
+
+    monkeypatch.setattr(StoreCredit, "_send", lose_the_first)
+    await paid.shop.stock(paid.staff, "cup", 10, price=1000)
+    first = await paid.placed({"cup": 3})
+    await paid.paid(first)
+    await paid.payment_becomes(first, "captured")
+    await paid.did(paid.staff, f"/v1/orders/{first['id']}/refunds", {"reason": "x", "amount": 2500, "to_credit": True})
+    await paid.becomes(first, refunded=2500)
+
+    second, third = await paid.placed({"cup": 2}), await paid.placed({"cup": 1})
+    await paid.paid(second, "", provider="store_credit")
+    await paid.payment_becomes(second, "captured")
+    await paid.paid(third, "", provider="store_credit")
+    assert (await paid.payment_becomes(third, "failed"))["failure"] == "insufficient_credit"
+    assert await balance(paid) == [(500, 0)]
+    for order in (first, second):
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+        await paid.becomes(order, state="cancelled")
+        assert not (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"]
+    assert await balance(paid) == [(2500, 0)]
+    assert [charge.refunded for charge in await paid.charges()] == [500]
+    assert await violations(paid) == {}
+
+    await paid.stop_workers()
+    await paid.shop.store_of_users.delete_prefix(b"users/credit")  # as after a restore of this cluster alone
+    assert await violations(paid) == {"charge_missing": 3}
