@@ -11,7 +11,6 @@ they come before that answer: the job that sent the request stays until the answ
 from __future__ import annotations
 
 import time
-from functools import partial
 from typing import Annotated, Final
 
 from aiohttp import web
@@ -202,7 +201,9 @@ class PaymentEndpoints:
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
-        change = partial(self._orders.change, call.command, call.caller, id, pay)
+        async def change() -> Answer:
+            return await self._orders.change(call.command, call.caller, id, pay)
+
         return await (self._results.with_card(call.caller.user_id, network, change) if body.token else change())
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
