@@ -9,7 +9,7 @@ with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so th
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, Literal, TypeVar
 
@@ -102,9 +102,9 @@ class Backend:
 
 
 class Service:
-    """One service, for one visitor. `headers` are sent with each call. All methods raise `Refusal`."""
+    """One service, for one visitor. `headers` returns those for a call to a path. All methods raise `Refusal`."""
 
-    def __init__(self, backend: Backend, headers: dict[str, str]) -> None:
+    def __init__(self, backend: Backend, headers: Callable[[str], Mapping[str, str]]) -> None:
         self.name = backend.name
         self._backend = backend
         self._headers = headers
@@ -143,7 +143,7 @@ class Service:
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Send a request. A `body` of bytes is sent as it is, and any other as JSON."""
-        all_headers = {**self._headers, **(headers or {})}
+        all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
         given = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
@@ -167,7 +167,7 @@ class Service:
         """Read a stream of server-sent events. Yield once for all events that have arrived together."""
         try:
             async with self._backend.session.get(
-                self._backend.url + path, headers=self._headers, timeout=_STREAM_TIMEOUT, allow_redirects=False
+                self._backend.url + path, headers=self._headers(path), timeout=_STREAM_TIMEOUT, allow_redirects=False
             ) as answer:
                 await self._check(answer)
                 async for arrived in answer.content.iter_any():

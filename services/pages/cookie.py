@@ -67,6 +67,7 @@ class Memory(Struct):
     - `notice`: a sentence for the next page, which says what a form has done.
     - `country`, `coupon`: the cart is priced with these. They are empty until the visitor chooses them.
     - `last_order`: the id of the order that this browser has placed last, until it is seen paid or ended. Or 0.
+    - `order_tokens`: the tokens of the newest orders of a guest, by the id of the order.
     """
 
     form_token: str = field(default_factory=_new_form_token)
@@ -78,6 +79,7 @@ class Memory(Struct):
     country: str = ""
     coupon: str = ""
     last_order: int = 0
+    order_tokens: dict[str, str] = {}
 
 
 class Cookies:

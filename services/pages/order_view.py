@@ -13,12 +13,14 @@ import msgspec
 from services.contracts.addresses import PostalAddress
 from services.contracts.orders import (
     ActionBody,
+    ContactBody,
     EventBody,
     OrderAction,
     OverviewBody,
     PaymentBody,
     PaymentFlow,
     StaffOrderBody,
+    is_guest,
 )
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
 from services.pages.visit import Visit
@@ -32,6 +34,7 @@ class OrderView(OverviewBody, frozen=True):
     """`attention_codes` is empty on the customer's page. `names` has the name of each line, by SKU."""
 
     ship_to: PostalAddress | None
+    contact: ContactBody | None
     attention_codes: tuple[str, ...]
     events: Page[EventBody]
     names: dict[str, str]
@@ -53,6 +56,10 @@ class OrderView(OverviewBody, frozen=True):
     def is_paying(self) -> bool:
         """Whether the provider works on a payment. A payment that waits for the customer does not count."""
         return self.payment is not None and self.payment.state in AT_THE_PROVIDER
+
+    @property
+    def is_of_guest(self) -> bool:
+        return is_guest(self.order.user_id)
 
     @property
     def waiting_flow(self) -> PaymentFlow | None:
@@ -77,20 +84,23 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Return this page's order. Only staff can read it `with_details`. Raises `Refusal`."""
     get, path = visit.orders.get, order_path(visit)
 
-    async def details() -> tuple[PostalAddress | None, tuple[str, ...]]:
-        if not with_details:
-            return await visit.orders.find(f"{path}/ship-to", PostalAddress), ()
-        found = await get(f"{path}/details", StaffOrderBody)
-        return found.ship_to, found.attention_codes
+    async def attention_codes() -> tuple[str, ...]:
+        return (await get(f"{path}/details", StaffOrderBody)).attention_codes if with_details else ()
 
-    overview, (ship_to, codes), events = await asyncio.gather(
+    overview, contact, codes, events = await asyncio.gather(
         get(f"{path}/overview", OverviewBody),
-        details(),
+        visit.orders.find(f"{path}/contact", ContactBody),
+        attention_codes(),
         get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
     )
     names = {line.sku: line.name for line in overview.order.lines}
     return OrderView(
-        **msgspec.structs.asdict(overview), ship_to=ship_to, attention_codes=codes, events=events, names=names
+        **msgspec.structs.asdict(overview),
+        ship_to=contact.ship_to if contact is not None else None,
+        contact=contact,
+        attention_codes=codes,
+        events=events,
+        names=names,
     )
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from enum import Enum, auto
 from functools import partial
@@ -63,6 +64,7 @@ class Who(Enum):
     """The visitors to whom a page is shown. The services check each call again."""
 
     ANYONE = auto()
+    BUYER = auto()  # signed in, or a guest with the token of the order `id`
     SIGNED_IN = auto()
     STAFF = auto()
 
@@ -152,6 +154,9 @@ class Router:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
+        if visit.request.method != "POST" and page.who is Who.BUYER and visit.parameter("token"):
+            await _take_link(visit)
+            return redirect(visit.link(token=None))
         try:
             return await _run(page, visit)
         except Refusal as refusal:
@@ -212,10 +217,26 @@ def _wants_stream(request: web.Request) -> bool:
 
 
 def _check_who(page: Page, visit: Visit) -> None:
-    if page.who is not Who.ANYONE and visit.user is None:
+    is_guests_order = page.who is Who.BUYER and visit.order_token(visit.part("id"))
+    if page.who is not Who.ANYONE and visit.user is None and not is_guests_order:
         raise Refusal("authentication_required", 401)
     if page.who is Who.STAFF and not visit.is_staff:
         raise Refusal("needs_second_factor" if visit.user and visit.user.needs_second_factor else "forbidden", 403)
+
+
+async def _take_link(visit: Visit) -> None:
+    """Move the token of a guest's link into the cookie. It is tried first: otherwise a stranger's link could replace a
+    good token. Raises `Refusal`."""
+    order_id, token = visit.part("id"), visit.parameter("token")
+    if not re.fullmatch(r"[!-~]{1,200}", token):
+        raise Refusal("invalid_link", 404)
+    try:
+        await visit.orders.send("GET", f"/v1/orders/{order_id}", headers={"Authorization": f"Bearer {token}"})
+    except Refusal as refusal:
+        if refusal.status in (401, 404):
+            raise Refusal("invalid_link", 404) from None
+        raise
+    visit.keep_order_token(order_id, token)
 
 
 async def _run(page: Page, visit: Visit) -> web.Response:

@@ -33,6 +33,8 @@ OPTIONAL_WITHIN_S: Final = 2.0
 _RENEW_BEFORE_S: Final = 60.0
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes. It cannot be `..`
 _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
+_ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
+_ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "region", "country", "phone")
 
 
@@ -86,8 +88,8 @@ class Visit:
         if address := client_address(request):
             headers[FORWARDED_FOR] = address
         self._to_users, self._to_orders = headers, dict(headers)
-        self.users = Service(backends.users, self._to_users)
-        self.orders = Service(backends.orders, self._to_orders)
+        self.users = Service(backends.users, lambda _: self._to_users)
+        self.orders = Service(backends.orders, self._headers_for_orders)
         self.services = (self.orders, self.users)
         self.set_user(memory.user)
 
@@ -115,6 +117,20 @@ class Visit:
         if user is not None and self.has_token:
             self._to_users["Authorization"] = f"Bearer {user.account_token}"
             self._to_orders["Authorization"] = f"Bearer {user.access_token}"
+
+    def order_token(self, order_id: int | str) -> str:
+        """Return the token of an order that the visitor has placed as a guest, or an empty text. Staff need none."""
+        return "" if self.is_staff else self.memory.order_tokens.get(str(order_id), "")
+
+    def keep_order_token(self, order_id: int | str, token: str) -> None:
+        """Remember the token of a guest's order. The oldest one is forgotten: its link still works."""
+        others = [pair for pair in self.memory.order_tokens.items() if pair[0] != str(order_id)]
+        self.memory.order_tokens = dict([*others, (str(order_id), token)][-_ORDER_TOKENS_MAX:])
+
+    def _headers_for_orders(self, path: str) -> dict[str, str]:
+        order = _ORDER_PATH.match(path)
+        token = self.order_token(order[1]) if order is not None else ""
+        return {**self._to_orders, "Authorization": f"Bearer {token}"} if token else self._to_orders
 
     def take_tokens(self, granted: SessionBody) -> None:
         """Remember the tokens that the user service has granted."""

@@ -16,6 +16,7 @@ def N_(message: str) -> str:  # noqa: N802  # gettext's name for this
     return message
 
 
+BILLING: Final = "billing_"  # the names of the fields of a billing address begin with it
 # The name of a state, and the colour of its badge. Orders and their parts share some states.
 STATES: Final = {
     "pending_payment": (N_("Not paid"), "warn"),
@@ -170,6 +171,7 @@ REFUSALS: Final = {
     "node_down": N_("This node is down already."),
     "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
     "sale_running": N_("A flash sale is running already."),
+    "invalid_link": N_("This link is not complete, or it is too old. Open the link in your mail again."),
     "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),
     # of the services
     "country_not_served": N_("We do not deliver to this country. Choose another one."),
@@ -181,6 +183,7 @@ REFUSALS: Final = {
     "coupon_not_applicable": N_("This coupon is not for this cart. It may need goods of a higher value."),
     "coupon_needs_account": N_("Sign in to use this coupon."),
     "coupon_throttled": N_("You have tried too many codes. Wait a few minutes, or order without a coupon."),
+    "payment_needs_account": N_("Sign in to pay in this way."),
     "amount_too_small": N_("The total is too small for this way to pay. Choose another one."),
     "payment_method_unavailable": N_("This way to pay is not available for this order. Choose another one."),
     "not_found": N_("There is nothing at this address, or you may not see it."),
@@ -216,6 +219,7 @@ REFUSALS: Final = {
     "mixed_currencies": N_("All products of a cart must have the same currency."),
     "cart_ordered": N_("This cart is ordered already. You find the order in your account."),
     "payment_in_progress": N_("A payment is in progress already. Wait for its result."),
+    "too_many_declines": N_("Too many cards were declined. Try again in an hour, or pay in another way."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
     "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
@@ -242,7 +246,8 @@ _FIELD_ERRORS: Final = {
     "invalid_number": N_("Type a whole number."),
     "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
     "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
-    "invalid_postal_code": N_("A postal code has letters, digits, spaces and hyphens."),
+    "invalid_postal_code": N_("This is not a postal code of this country."),
+    "invalid_region": N_("This is not a region of this country."),
     "invalid_category": N_("Use small letters from a to z, digits and hyphens."),
 }
 # These refusals are about one field, though they do not name it.
@@ -285,7 +290,7 @@ def is_refused(refusal: Refusal | None, name: str) -> bool:
 
 def field_of(error: FieldError) -> str:
     """Return the name of the field in a form. It is the last part of the pointer into the service's body."""
-    return error.pointer.rpartition("/")[2]
+    return (BILLING if error.pointer.startswith("/bill_to/") else "") + error.pointer.rpartition("/")[2]
 
 
 def category_name(category: str) -> str:

@@ -15,15 +15,16 @@ import msgspec
 from aiohttp import web
 
 from services.contracts.addresses import COUNTRIES, PostalAddress
-from services.contracts.orders import OrderBody
+from services.contracts.carts import CartBody, QuoteBody
+from services.contracts.orders import GuestOrderBody, OrderBody
 from services.contracts.users import AccountBody, AddressBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
-from services.pages.routing import Page, Who, redirect
+from services.pages.routing import Page, redirect
 from services.pages.shop.cart import read_cart, read_countries, show_cart, take_coupon
 from services.pages.shop.paying import after_paying, chosen_payment, unpaid_order, ways_to_pay
 from services.pages.visit import ADDRESS_FIELDS, Visit
-from services.pages.wording import N_
+from services.pages.wording import BILLING, N_
 from services.shared.web import paging
 
 
@@ -32,13 +33,19 @@ async def saved_addresses(visit: Visit) -> list[AddressBody]:
     return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
 
 
-async def show_checkout(visit: Visit) -> View | web.Response:
-    """Show the cart with the form for its order. If the user service is away, the customer types the address."""
-    countries, saved, account = await asyncio.gather(
-        read_countries(visit),
+async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, AccountBody | None]:
+    """Return the saved addresses and the account. Both are None for a guest, and while the user service is away."""
+    if visit.user is None:
+        return None, None
+    return await asyncio.gather(
         visit.optional(visit.users, saved_addresses(visit)),
         visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody)),
     )
+
+
+async def show_checkout(visit: Visit) -> View | web.Response:
+    """Show the cart with the form for its order. If the user service is away, the customer types the address."""
+    countries, (saved, account) = await asyncio.gather(read_countries(visit), _known_of_user(visit))
     addresses = [one for one in saved or () if not countries.served or one.country in countries.served]
     if addresses and not visit.memory.country:
         visit.memory.country = addresses[0].country
@@ -57,9 +64,18 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         addresses=addresses,
         proposed=next((one for one in addresses if one.country == country), None),
         as_choice=_as_choice,
-        name=account.name if account is not None else "",
-        ways=await ways_to_pay(visit, cart.total or 0, cart.currency or ""),
+        account=account,
+        goods=_goods(cart),
+        ways=await ways_to_pay(visit, cart.total or 0, cart.currency or "", as_guest=visit.user is None),
     )
+
+
+def _goods(cart: CartBody | QuoteBody) -> dict[str, object]:
+    """Return the hidden fields that name the goods as they are shown. A guest's cart has no version, so the form has
+    its lines."""
+    if isinstance(cart, CartBody):
+        return {"cart_id": cart.id, "cart_version": cart.version}
+    return {f"pieces:{line.sku}": line.quantity for line in cart.lines}
 
 
 def _as_choice(address: PostalAddress) -> str:
@@ -101,21 +117,33 @@ async def submit(visit: Visit) -> str | web.Response:
 async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     """Order the cart as the customer saw it, and pay."""
     body: dict[str, object] = {
-        "cart_id": visit.number("cart_id"),
-        "cart_version": visit.number("cart_version"),
         "expected_total": visit.number("total"),
         "expected_currency": visit.text("currency"),
         "ship_to": ship_to,
     }
+    if visit.text("email") or not visit.text("cart_id"):
+        body["contact"] = {"email": visit.text("email"), "language": visit.reader.language}
+    if visit.text("has_billing"):
+        body["bill_to"] = visit.address(BILLING)
     if visit.text("quoted_coupon"):
         body["coupon"] = visit.text("quoted_coupon")
     if visit.text("way"):
         body["payment"] = chosen_payment(visit, "{order_id}")
-    reply = await visit.command("/v1/orders", body)
-    order = reply.decoded(OrderBody)
-    visit.memory.cart_pieces, visit.memory.coupon, visit.memory.last_order = 0, "", order.id
-    with suppress(Refusal):  # the order matters more. At worst, its goods are in the cart again after a cancellation
-        await visit.command("/v1/carts")
+    if visit.text("cart_id"):
+        cart = {name: visit.number(name) for name in ("cart_id", "cart_version")}
+        reply = await visit.command("/v1/orders", body | cart)
+        order = reply.decoded(OrderBody)
+        with suppress(Refusal):  # the order matters more. At worst, a cancellation puts its goods into the cart again
+            await visit.command("/v1/carts")
+    else:
+        reply = await visit.command("/v1/guest-orders", body | {"lines": visit.pieces()})
+        placed = reply.decoded(GuestOrderBody)
+        order = placed.order
+        visit.keep_order_token(order.id, placed.token)
+    ordered = {line.sku for line in order.lines}  # another tab may have added more to the cart of a guest
+    memory = visit.memory
+    memory.guest_cart = {sku: count for sku, count in memory.guest_cart.items() if sku not in ordered}
+    memory.cart_pieces, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
     visit.say(N_("Thank you. Your order is placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         saved = None
@@ -130,4 +158,4 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     return f"/orders/{order.id}"
 
 
-PAGES: Final = [Page("/checkout", show_checkout, Who.SIGNED_IN, {"order": submit})]
+PAGES: Final = [Page("/checkout", show_checkout, actions={"order": submit})]

@@ -6,11 +6,19 @@ import asyncio
 from typing import Final
 
 from services.contracts.catalogue import ProductBody
-from services.pages.order_view import cancel_order, change_address, order_changes, read_order, request_return
+from services.pages.order_view import (
+    cancel_order,
+    change_address,
+    order_changes,
+    order_path,
+    read_order,
+    request_return,
+)
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_picture, ways_to_pay
 from services.pages.visit import Visit
+from services.pages.wording import N_
 
 ID: Final = "{id:[0-9]+}"
 _PICTURES_MAX: Final = 10  # each needs a request. Further lines of an order have no picture
@@ -21,13 +29,28 @@ async def show_order(visit: Visit) -> View:
     paths = (f"/v1/products/{line.sku}" for line in view.order.lines[:_PICTURES_MAX])
     found = await asyncio.gather(*(visit.orders.find(path, ProductBody) for path in paths))
     products = {product.sku: product for product in found if product is not None}
-    ways = await ways_to_pay(visit, view.order.total, view.order.currency) if view.action("pay") else []
+    ways = (
+        await ways_to_pay(visit, view.order.total, view.order.currency, as_guest=view.is_of_guest)
+        if view.action("pay")
+        else []
+    )
     return View("shop/order.html", view=view, products=products, ways=ways, qr_picture=qr_picture(view.payment))
 
 
-_ORDER_ACTIONS: Final = {"pay": pay, "cancel": cancel_order, "address": change_address, "return": request_return}
+async def erase_contact(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/erase-contact"))
+    visit.say(N_("Your addresses and your email are erased from this order."))
+
+
+_ORDER_ACTIONS: Final = {
+    "erase": erase_contact,
+    "pay": pay,
+    "cancel": cancel_order,
+    "address": change_address,
+    "return": request_return,
+}
 PAGES: Final = [
-    Page(f"/orders/{ID}", show_order, Who.SIGNED_IN, _ORDER_ACTIONS, order_changes),
-    Page(f"/orders/{ID}/to-bank", go_to_bank, Who.SIGNED_IN),
-    Page(f"/orders/{ID}/from-bank", come_from_bank, Who.SIGNED_IN),
+    Page(f"/orders/{ID}", show_order, Who.BUYER, _ORDER_ACTIONS, order_changes),
+    Page(f"/orders/{ID}/to-bank", go_to_bank, Who.BUYER),
+    Page(f"/orders/{ID}/from-bank", come_from_bank, Who.BUYER),
 ]

@@ -46,7 +46,7 @@ class Way(NamedTuple):
         return self.value.partition(":")[0].partition("_")[0] == _SANDBOX
 
 
-async def ways_to_pay(visit: Visit, amount: int, currency: str) -> list[Way]:
+async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[Way]:
     """Return the ways in which the visitor can pay an amount of minor units. Raises `Refusal`."""
     if not amount:
         return []
@@ -58,7 +58,7 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str) -> list[Way]:
             ways += [Way(f"{_SANDBOX}:{token}", f"{title} •••• {end}", text(does)) for token, end, does in _TEST_CARDS]
         elif one.provider == credit.PROVIDER and not await _has_credit(visit, amount, currency):
             continue
-        elif one.flow is not PaymentFlow.TOKEN and (visit.user is not None or one.flow is not PaymentFlow.ACCOUNT):
+        elif one.flow is not PaymentFlow.TOKEN and not (as_guest and one.flow.needs_account):
             ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow])))
     return ways
 
@@ -86,7 +86,7 @@ def qr_picture(payment: PaymentBody | None) -> str:
 
 async def unpaid_order(visit: Visit) -> OrderBody | None:
     """Return the order that this browser has placed last, if it still waits for payment. Raises `Refusal`."""
-    if not visit.memory.last_order:
+    if not visit.memory.last_order or not (visit.has_token or visit.order_token(visit.memory.last_order)):
         return None
     order = await visit.orders.find(f"/v1/orders/{visit.memory.last_order}", OrderBody)
     if order is not None and order.state is OrderState.PENDING_PAYMENT:

@@ -81,7 +81,7 @@ async def show_product(visit: Visit) -> View:
     if not product.is_active:
         raise Refusal("not_found", 404)
     available = (await stock_of(visit, [product]))[product.sku].for_sale
-    unpaid = None if available or (visit.user and not visit.has_token) else await unpaid_order(visit)
+    unpaid = None if available else await unpaid_order(visit)
     has_last_piece = unpaid is not None and any(line.sku == product.sku for line in unpaid.lines)
     return View("shop/product.html", product=product, available=available, unpaid=unpaid if has_last_piece else None)
 

@@ -36,6 +36,7 @@ async def sign_in(visit: Visit) -> str:
     visit.take_tokens(granted)
     visit.memory.guest_cart, visit.memory.cart_pieces = guest.guest_cart, sum(guest.guest_cart.values())
     visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
+    visit.memory.order_tokens, visit.memory.last_order = guest.order_tokens, guest.last_order
     with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
         await visit.optional(visit.orders, users_cart(visit))
     if granted.needs_second_factor:
@@ -45,7 +46,7 @@ async def sign_in(visit: Visit) -> str:
 
 async def register(visit: Visit) -> str:
     body = {"email": visit.text("email"), "password": visit.password(), "name": visit.text("name")}
-    await visit.users.send("POST", "/v1/users", {**body, "age": 0})
+    await visit.users.send("POST", "/v1/users", body)
     following = await sign_in(visit)
     if not visit.memory.notice:
         visit.say(N_("Welcome. Your account is ready."))

@@ -75,9 +75,13 @@ async def show_orders(visit: Visit) -> View:
 async def show_order(visit: Visit) -> View:
     view = await read_order(visit, with_details=True)
     order = view.order
+
+    async def account() -> AccountForStaffBody | None:
+        return None if view.is_of_guest else await visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody)
+
     notes, customer, parked, waiting, methods = await asyncio.gather(
         visit.orders.get(order_path(visit, "/notes"), list[NoteBody]),
-        visit.optional(visit.users, visit.users.find(f"/v1/users/{order.user_id}", AccountForStaffBody)),
+        visit.optional(visit.users, account()),
         visit.orders.get("/v1/parked-jobs", paging.Page[ParkedJobBody], limit=_JOBS_READ),
         visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_READ),
         visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=1, currency=order.currency),

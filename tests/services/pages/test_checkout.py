@@ -54,6 +54,32 @@ async def test_after_back_at_the_bank_the_unpaid_order_can_be_paid_in_each_other
     assert "Your cart is empty" in (await customer.open("/cart")).text()
 
 
+async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: Pages) -> None:
+    guest = await (await (await pages.guest()).put_into_cart("cup", 2)).open("/checkout")
+    assert not guest.page.select("[value=cash_on_delivery]")
+    billing = {f"billing_{name}": value for name, value in ADDRESS.items()} | {"has_billing": "on"}
+    await guest.submit("order", {**ADDRESS, **billing, "email": "zoe@example.com", "billing_postal_code": "1"}, 422)
+    assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["billing_postal_code"]
+    fields, url = guest.fields("order", {"billing_postal_code": "EC1A 1BB"}), guest.url
+    for click in ("first", "second"):  # they differ, so only the idempotency key protects
+        await guest.request("POST", url, data={**fields, "click": click})
+    await guest.waits_for("Paid €25.00", "#sums")
+    assert (len(await pages.paid.charges()), guest.text(".count")) == (1, "")
+    assert "EC1A 1BB United Kingdom Contact zoe@example.com" in guest.text("#ship-to")
+    order, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
+
+    elsewhere = await pages.customer()
+    assert (await (await pages.guest()).open(order)).url.path == "/sign-in"
+    assert (await elsewhere.open(order)).status == 404
+    assert (await elsewhere.open(link)).url.path_qs == order
+    assert (await elsewhere.open(f"{order}?token=wrong")).status == 404
+    assert (await (await pages.staff()).open(f"/staff{order}")).text("#customer") == "Customer Guest"
+    await (await elsewhere.open(order)).submit("cancel", {"reason": "a mistake"})
+    await guest.waits_for("Cancelled", "#state")
+    await guest.submit("erase")
+    assert "zoe@example.com" not in guest.html
+
+
 async def test_a_shop_replaces_the_example_texts(pages: Pages, tmp_path: Path) -> None:
     assert "This is an example" in (await (await pages.guest()).open("/returns")).text()
     (tmp_path / "terms.txt").write_text("Our <terms>")
