@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, Final
 
 from services.contracts import credit
+from services.contracts.orders import is_guest
 from services.tools.seed.prices import REDUCED, TABLES
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused
@@ -274,7 +275,8 @@ class Staff:
 
     async def _refund_to_credit(self, order_id: int) -> None:
         """Refund a delivered order as store credit, if the shop has that. Customers pay later orders with it."""
-        if (await self._account.ask("GET", "/v1/orders/{}", order_id)).body["fulfilment_status"] != "delivered":
+        order = (await self._account.ask("GET", "/v1/orders/{}", order_id)).body
+        if order["fulfilment_status"] != "delivered" or is_guest(order["user_id"]):
             return
         offered = (await self._account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
         if any(one["provider"] == credit.PROVIDER for one in offered):
