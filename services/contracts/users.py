@@ -16,6 +16,8 @@ class AccountBody(Struct, frozen=True):
     age: int
     role: Role
     created_at: Timestamp
+    language: str
+    is_email_verified: bool
 
 
 class AccountForStaffBody(AccountBody, frozen=True):

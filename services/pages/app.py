@@ -101,7 +101,7 @@ def create_app(
     app = plain_app(None, access_log, HEADER_BYTES_MAX)
     pages = [page for part in _PARTS for page in part.PAGES]
     if controls is not None:
-        pages.append(DemoPage(controls).page())
+        pages += DemoPage(controls).pages()
     app.add_routes(Router(site, backends, limit).routes(pages))
 
     async def running(_: web.Application) -> AsyncIterator[None]:

@@ -206,9 +206,9 @@ REFUSALS: Final = {
     "common_password": N_("This password is too easy to guess. Choose another one."),
     "email_taken": N_("An account with this email exists already."),
     "account_blocked": N_("This account is blocked. Ask the shop why."),
-    "invalid_mail_token": N_("The code is wrong, or it has expired. Ask for a new one."),
+    "invalid_mail_token": N_("This link was used or has expired, or it is for another account. Ask for a new one."),
     "too_many_addresses": N_("You cannot save more addresses. Delete one first."),
-    "email_not_confirmed": N_("This person must first set a new password with a code from a mail."),
+    "email_not_confirmed": N_("This person must first set a new password with a link from a mail."),
     "last_admin": N_("The shop needs at least one admin."),
     "admin_account": N_("This account is an admin. Give it another role first."),
     "product_unavailable": N_("This product is no longer for sale."),
@@ -251,7 +251,7 @@ _FIELD_ERRORS: Final = {
     "invalid_category": N_("Use small letters from a to z, digits and hyphens."),
 }
 # These refusals are about one field, though they do not name it.
-_FIELD_OF: Final = {"email_taken": "email", "sku_taken": "sku", "invalid_mail_token": "token"}
+_FIELD_OF: Final = {"email_taken": "email", "sku_taken": "sku"}
 
 
 def refusal_text(refusal: Refusal) -> str:

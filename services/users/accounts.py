@@ -86,7 +86,14 @@ class Accounts:
     # --- registration and sign-in -------------------------------------------------------------------------------------
 
     async def register(
-        self, email: str, password: str, name: str, age: int, origin: Origin, role: Role = Role.CUSTOMER
+        self,
+        email: str,
+        password: str,
+        name: str,
+        age: int,
+        origin: Origin,
+        role: Role = Role.CUSTOMER,
+        language: str = "en",
     ) -> User:
         """Create an account. Only the operator gives another role than customer, and knows who the owner is. Raises
         `Problem`: `email_taken`, `common_password`, `invalid_body`, `registration_throttled`."""
@@ -109,6 +116,7 @@ class Accounts:
                 now,
                 password_changed_ms=now,
                 is_email_confirmed=role is not Role.CUSTOMER,
+                language=language,
             )
             index = await email_key(self._store, email)
             result = await self._store.txn(
@@ -208,11 +216,18 @@ class Accounts:
         return await stored_user(self._store, await self._store.get(user_key(user_id)))
 
     async def change_profile(
-        self, user_id: int, name: str | None, age: int | None, origin: Origin, check: Callable[[int], None]
+        self,
+        user_id: int,
+        name: str | None,
+        age: int | None,
+        origin: Origin,
+        check: Callable[[int], None],
+        language: str | None = None,
     ) -> StoredUser:
-        """Change the name or the age, if it is not None. `check` gets the revision of the record, and may raise. The
-        change replaces that revision only."""
-        changes = {field: value for field, value in (("name", name), ("age", age)) if value is not None}
+        """Change each field that is not None. `check` gets the revision of the record, and may raise. The change
+        replaces that revision only."""
+        given = {"name": name, "age": age, "language": language}
+        changes = {field: value for field, value in given.items() if value is not None}
 
         async def body(txn: kvstore.Transaction) -> tuple[User, kvstore.Transaction]:
             stored = await read_user(self._store, txn, user_id)

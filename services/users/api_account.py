@@ -52,7 +52,9 @@ class AccountApi:
         The new account is a customer's. Sign in with `POST /v1/sessions`. The service ignores an Authorization header.
         """
         origin = origin_of(call.request)
-        user = await self._accounts.register(body.email, body.password, body.name, body.age, origin)
+        user = await self._accounts.register(
+            body.email, body.password, body.name, body.age, origin, language=body.language
+        )
         call.request[NOTES].caller_id = user.id
         return json_response(encode(body_of(AccountBody, user)), 201, {"Location": f"/user/{user.id}"})
 
@@ -97,15 +99,17 @@ class MyAccountApi:
         problems=("not_found",),
     )
     async def change_self(self, call: Call, body: ProfileInput) -> web.Response:
-        """Change your name or age
+        """Change your name, age or language
 
         The email and the password have their own endpoints.
         """
-        if body.name is None and body.age is None:
-            raise field_problem("", "missing", "There is nothing to change: send name, age, or both")
+        if body.name is None and body.age is None and body.language is None:
+            raise field_problem("", "missing", "There is nothing to change: send name, age or language")
         user_id = call.caller.user_id
         check = partial(check_match, call.request)
-        stored = await self._accounts.change_profile(user_id, body.name, body.age, origin_of(call.request), check)
+        stored = await self._accounts.change_profile(
+            user_id, body.name, body.age, origin_of(call.request), check, body.language
+        )
         return json_response(encode(body_of(AccountBody, stored.user)), headers={"ETag": etag(stored.revision)})
 
     @post(

@@ -220,16 +220,30 @@ class RecoveryApi:
         return web.Response(status=204)
 
     @post(
+        "/v1/email-verifications",
+        {202: AcceptedBody},
+        access=Access.SIGNED_IN,
+        problems=("mail_throttled", "not_found"),
+    )
+    async def ask_for_verification(self, call: Call) -> web.Response:
+        """Ask for a mail that verifies your email
+
+        Send its token to `POST /v1/email-confirmations`. Then your account says `is_email_verified`.
+        """
+        await self._recovery.ask_for_verification(call.caller.user_id, origin_of(call.request))
+        return json_response(encode(AcceptedBody()), 202)
+
+    @post(
         "/v1/email-confirmations",
         {204: None},
         access=Access.SIGNED_IN,
         problems=("invalid_mail_token", "email_taken"),
     )
     async def confirm_email(self, call: Call, body: EmailConfirmation) -> web.Response:
-        """Confirm a new email with the token from the mail
+        """Confirm an email with the token from the mail
 
         Sign in first. So nobody gets the account because its owner has mistyped the new email. This session continues.
-        All others end, and within ten seconds their access tokens are refused.
+        If the email changes, all others end, and within ten seconds their access tokens are refused.
         """
         await self._recovery.confirm_email(call.caller, body.token, origin_of(call.request))
         return web.Response(status=204)

@@ -33,6 +33,9 @@ Code = Annotated[
 GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
 Age = Annotated[int, Meta(ge=0, le=150, description="0 if it is not known. Nothing depends on it.", examples=[36])]
+Language = Annotated[
+    str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="For your mails.", examples=["en"])
+]
 MailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the mail.")]
 
 
@@ -41,6 +44,7 @@ class Registration(RequestBody, frozen=True):
     password: NewPassword
     name: PersonName
     age: Age = 0
+    language: Language = "en"
 
 
 class Credentials(RequestBody, frozen=True):
@@ -73,11 +77,13 @@ class ProfileInput(RequestBody, frozen=True):
         "anyOf": [
             {"required": ["name"], "properties": {"name": {"type": "string"}}},
             {"required": ["age"], "properties": {"age": {"type": "integer"}}},
+            {"required": ["language"], "properties": {"language": {"type": "string"}}},
         ]
     }
 
     name: PersonName | None = None
     age: Age | None = None
+    language: Language | None = None
 
 
 class PasswordInput(RequestBody, frozen=True):

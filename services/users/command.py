@@ -22,10 +22,11 @@ from services.shared.command_line import (
     webhook_network_option,
 )
 from services.shared.local_shop import ORDERS_URL, USERS_PORT
+from services.shared.mail.mailers import MAIL_DIRECTORY
+from services.shared.mail.options import mail_options, open_mail
 from services.shared.options import print_done
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
-from services.users.mailers import MAIL_DIRECTORY, FileMailer, load_mailer
 from services.users.retention import Retention
 
 
@@ -34,10 +35,7 @@ from services.users.retention import Retention
 @serving_options(USERS_PORT)
 @allowance_option(512)
 @webhook_network_option
-@click.option(
-    "--mailer", help="module:function that returns your mailer. Default: write mails to files, for development."
-)
-@click.option("--mail-directory", default=MAIL_DIRECTORY, show_default=True, help="Directory for mails that are files.")
+@mail_options(MAIL_DIRECTORY)
 @click.option(
     "--history-hours", type=click.IntRange(0, 100_000), default=Retention().history_s // 3600, show_default=True,
     help="How long the nodes keep history: their --history-age.",
@@ -73,8 +71,6 @@ def main(
     store_credit: bool,
     orders_url: str,
     second_factor: bool,
-    mailer: str | None,
-    mail_directory: str,
     history_hours: int,
     log_hours: int,
     backup_days: int,
@@ -92,6 +88,7 @@ def main(
     Variables:
       KVSTORE_URL           the store of this service
       KVSTORE_CLUSTER_FILE  a file that keeps the id of that store
+      MAIL_URL              the SMTP server and the sender: see docs/mails.md
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service, instead
       USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets
@@ -103,9 +100,13 @@ def main(
     from services.contracts.credit import SECRET_VARIABLE
     from services.shared.events.signatures import configured_secrets, users_secrets
     from services.users.app import create_app
+    from services.users.mail_jobs import EXAMPLES
     from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
 
+    mailer, templates = open_mail(options, EXAMPLES)
+    if mailer is None:
+        raise click.UsageError("The user service needs mails: set MAIL_URL, or give --mail-directory")
     retention = Retention(
         history_s=history_hours * 3600,
         log_s=log_hours * 3600,
@@ -113,7 +114,8 @@ def main(
         orders_s=order_days * 24 * 3600,
     )
     settings = Settings(
-        mailer=load_mailer(mailer) if mailer else FileMailer(mail_directory),
+        mailer=mailer,
+        templates=templates,
         demands_second_factor=second_factor,
         retention=retention,
         erased_list=erased_list,

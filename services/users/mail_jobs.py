@@ -27,11 +27,12 @@ from collections.abc import Callable
 from typing import Final
 
 import structlog
-from msgspec import Struct
 
 import kvstore
 from kvstore import Again, Job, JobRun
 from services.contracts.emails import email_or_none, mailbox_of
+from services.shared.mail.mailers import MAILER_FAILED, Mail, Mailer, NotSent
+from services.shared.mail.writing import Templates
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
@@ -39,7 +40,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
 from services.shared.work import jobs
-from services.users.mailers import Mail, Mailer, send
 from services.users.records import (
     EmailChange,
     MailedToken,
@@ -58,55 +58,26 @@ KIND: Final = "users.mail"
 # Purposes of a mail.
 RESET: Final = "password-reset"
 CONFIRM_EMAIL: Final = "email-change"
+VERIFY_EMAIL: Final = "email-verification"
 NOTICE_PASSWORD: Final = "password-changed"  # noqa: S105  # a kind of mail, not a secret
 NOTICE_EMAIL: Final = "email-changed"
 NOTICE_FACTOR: Final = "second-factor-changed"
 NOTICE_CODES: Final = "wrong-codes"
 
+# The purposes with a token, and the page to which each one links.
+_PAGES: Final = {RESET: "/recovery", CONFIRM_EMAIL: "/account/email", VERIFY_EMAIL: "/account/email"}
+# The values of each template, to try it.
+EXAMPLES: Final[dict[str, dict[str, str]]] = {
+    **{purpose: {"link": "https://shop.example/"} for purpose in _PAGES},
+    **{purpose: {} for purpose in (NOTICE_PASSWORD, NOTICE_EMAIL, NOTICE_FACTOR, NOTICE_CODES)},
+}
+
 TOKEN_TTL_S: Final = 1800  # long enough to find the mail, and no longer
-WANTED_S: Final = 1800  # a mail that could not be sent for half an hour is dropped: nobody waits for it any more
+WANTED_S: Final = 1800  # a link that could not be sent for half an hour is dropped: nobody waits for it any more
 _LEASE_FILLS_S: Final = 1800.0
 TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
 
 log = structlog.get_logger("services.users")
-
-
-class _Text(Struct, frozen=True):
-    subject: str
-    text: str
-
-
-_TEXTS: Final = {
-    RESET: _Text(
-        "Set a new password",
-        "Hello,\n\nsomeone, probably you, asked for a new password. This code is good for 30 minutes, once:\n\n"
-        "{token}\n\nIf it was not you, do nothing: your password stays as it is.\n",
-    ),
-    CONFIRM_EMAIL: _Text(
-        "Confirm your new email address",
-        "Hello,\n\nto use this address for your account from now on, confirm it with this code within 30 "
-        "minutes:\n\n{token}\n\nIf you did not ask for this, do nothing.\n",
-    ),
-    NOTICE_PASSWORD: _Text(
-        "Your password was changed",
-        "Hello,\n\nyour password was changed, and your other devices were signed out. If it was not you, ask "
-        "for a new password now.\n",
-    ),
-    NOTICE_FACTOR: _Text(
-        "Your second factor was changed",
-        "Hello,\n\nthe second factor of your account was set up or reset. If you did not expect this, tell an admin "
-        "now.\n",
-    ),
-    NOTICE_CODES: _Text(
-        "Somebody may know your password",
-        "Hello,\n\nsomebody has tried your password with several wrong codes. If it was not you, change your "
-        "password now.\n",
-    ),
-    NOTICE_EMAIL: _Text(
-        "Your email address was changed",
-        "Hello,\n\nyour account uses another email address from now on. If it was not you, tell the shop.\n",
-    ),
-}
 
 
 def mail_job(purpose: str, user_id: int, secured: int = 0, mail_id: str = "") -> kvstore.Put:
@@ -142,9 +113,17 @@ def split_token(token: str) -> tuple[str, str]:
 class Mailing:
     """Sends the mails of durable jobs. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, mailer: Mailer, throttle: Throttle, clock_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        mailer: Mailer,
+        templates: Templates,
+        throttle: Throttle,
+        clock_ms: Callable[[], int],
+    ) -> None:
         self._store = store
         self._mailer = mailer
+        self._templates = templates
         self._throttle = throttle
         self._clock_ms = clock_ms
         self._lease = SharedLease(store, TOKEN_TTL_S, _LEASE_FILLS_S)
@@ -152,21 +131,20 @@ class Mailing:
     async def handle(self, run: JobRun) -> None:
         job = run.job
         purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
-        mail = None
-        if now_ms() <= job.created_ms + WANTED_S * 1000:
-            mail = await self._mail(job)
-        # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
-        if mail is not None and (job.attempt > 0 or await self._may_send(mail)):
-            try:
-                await send(self._mailer, mail)
-            except Exception as error:  # the deployment's own code may raise anything
-                log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, exc_info=error)
-                raise Again("mailer_failed") from None
+        is_wanted = purpose not in _PAGES or now_ms() <= job.created_ms + WANTED_S * 1000
+        try:
+            mail = await self._mail(job) if is_wanted else None
+            # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
+            if mail is not None and (job.attempt > 0 or await self._may_send(mail)):
+                await self._mailer.send(mail)
+        except (NotSent, OSError) as error:
+            log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
+            raise Again(error.code if isinstance(error, NotSent) else MAILER_FAILED) from None
         await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
 
     async def _may_send(self, mail: Mail) -> bool:
         """Count a notice, and return whether the mailbox may still get it."""
-        if mail.kind in (RESET, CONFIRM_EMAIL, NOTICE_FACTOR, NOTICE_CODES):
+        if mail.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
             return True
         try:
             counter = AttemptCounter(MAIL_NOTICE, await account_name(self._store, mailbox_of(mail.to)))
@@ -177,7 +155,7 @@ class Mailing:
         return True
 
     async def _mail(self, job: Job) -> Mail | None:
-        """Return the mail, or None if there is nothing to send."""
+        """Return the mail, or None if there is nothing to send. Raises `NotSent`."""
         personal, purpose, user_id = (
             personal_data(self._store, Service.USERS),
             job.arguments["purpose"],
@@ -198,12 +176,13 @@ class Mailing:
             # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
             log.error("the account's email is not valid, so no mail is sent", kind=purpose, user=user_id)
             return None
-        if purpose in (RESET, CONFIRM_EMAIL):
+        values = {}
+        if purpose in _PAGES:
             token = await self._draw(purpose, user, to, job.arguments["secured"])
             if not token:
                 return None
-        text = _TEXTS[purpose]
-        return Mail(job.subject, purpose, address, token, text.subject, text.text.format(token=token))
+            values = {"link": f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"}
+        return self._templates.write(job.subject, purpose, address, user.language, values, token)
 
     async def _draw(self, purpose: str, user: User, to: str, secured: int) -> str:
         """Draw a new token, and store its hash. Returns an empty text if the account was erased or secured

@@ -79,6 +79,8 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     password_changed_ms: int = 0
     is_email_confirmed: bool = False
     second_factor_ms: int = 0  # when the present one was enrolled, or 0
+    is_email_verified: bool = False  # somebody has used a link that was mailed to `email`
+    language: str = "en"  # of the mails
 
     @property
     def has_second_factor(self) -> bool:

@@ -43,6 +43,7 @@ from services.users.mail_jobs import (
     CONFIRM_EMAIL,
     RESET,
     TOKEN_TTL_S,
+    VERIFY_EMAIL,
     ask_for_mail,
     mail_job,
     notice_to_former_email,
@@ -121,7 +122,9 @@ class Recovery:
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await self._check_token(txn, user_id, key, RESET)
-            user = msgspec.structs.replace(await self._user(txn, user_id), is_email_confirmed=True)
+            user = msgspec.structs.replace(
+                await self._user(txn, user_id), is_email_confirmed=True, is_email_verified=True
+            )
             await learn_address(self._store, txn, user_id, origin)
             address = await address_name(self._store, origin.address)
             if address is not None:
@@ -154,17 +157,32 @@ class Recovery:
 
         await self._store.run_transaction(body)
 
+    async def ask_for_verification(self, user_id: int, origin: Origin) -> None:
+        """Ask a worker to mail a token to the account's email. Raises `Problem`: `mail_throttled`, `not_found`."""
+        async with self._store.transaction() as reading:
+            user = (await read_user(self._store, reading, user_id)).user
+            secured = revision_of(await reading.get(secured_key(user_id)))
+        mailbox = await account_name(self._store, mailbox_of(user.email))
+        await self._throttle_mail(origin, f"to-{mailbox}")
+        await self._store.txn(success=[mail_job(VERIFY_EMAIL, user_id, secured)])
+
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
-        """Change the caller's email to the address that received the token, and secure the account. Raises `Problem`:
-        `invalid_mail_token`, `email_taken`."""
+        """Change the caller's email to the address that received the token, and secure the account. A token that was
+        sent to the present email only verifies it. Raises `Problem`: `invalid_mail_token`, `email_taken`."""
         user_id, key = _place_of(token)
         if user_id != caller.user_id:
             raise _invalid()
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, caller.session_id)
-            mailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL)
+            mailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL, VERIFY_EMAIL)
             user = await self._user(txn, user_id)
+            if mailed.purpose == VERIFY_EMAIL:
+                if mailed.email != user.email:
+                    raise _invalid()
+                txn.delete(key)
+                await write_user(self._store, txn, msgspec.structs.replace(user, is_email_verified=True))
+                return []
             personal, waiting = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
             if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != mailed.email:
                 raise _invalid()
@@ -174,7 +192,9 @@ class Recovery:
             await remove_email(txn, before, user_id)
             txn.put(after, b"%d" % user_id)
             await write_user(
-                self._store, txn, msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False)
+                self._store,
+                txn,
+                msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False, is_email_verified=True),
             )
             former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
             write(txn, notice_to_former_email(user_id, former, await self._lease.take()))
@@ -191,7 +211,7 @@ class Recovery:
         counts += [AttemptCounter(MAIL_ADDRESS, address)] if address else []
         await self._throttle.count_attempt("mail_throttled", counts)
 
-    async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, purpose: str) -> MailedToken:
+    async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> MailedToken:
         """Return the mailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
         after somebody had asked for the mail."""
         record = await txn.get(key)
@@ -200,7 +220,7 @@ class Recovery:
             if record is not None
             else None
         )
-        if mailed is None or mailed.purpose != purpose or self._clock_ms() >= mailed.expires_ms:
+        if mailed is None or mailed.purpose not in purposes or self._clock_ms() >= mailed.expires_ms:
             raise _invalid()
         if mailed.secured != revision_of(await txn.get(secured_key(user_id))):
             raise _invalid()

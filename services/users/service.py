@@ -12,6 +12,8 @@ import kvstore
 from services.shared.events.delivery import Delivery
 from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks
+from services.shared.mail.mailers import MAIL_DIRECTORY, FileMailer, Mailer
+from services.shared.mail.writing import Templates
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
@@ -31,7 +33,6 @@ from services.users.credit import CreditLedger
 from services.users.email_index import find_account
 from services.users.erasure import FORGET_KIND, Erasure
 from services.users.mail_jobs import KIND, Mailing
-from services.users.mailers import MAIL_DIRECTORY, FileMailer, Mailer
 from services.users.orders_service import OrdersService
 from services.users.passwords import Passwords
 from services.users.records import EVENTS, NOBODY, User
@@ -53,6 +54,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     demands_second_factor: bool = True  # of staff and admins
     mailer: Mailer = FileMailer(MAIL_DIRECTORY)
+    templates: Templates = Templates()
     retention: Retention = Retention()
     allowance: Allowance | None = None
     erased_list: Path | None = None
@@ -89,7 +91,7 @@ class UserService:
         self.postal = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
-        mailing = Mailing(store, settings.mailer, throttle, clock_ms)
+        mailing = Mailing(store, settings.mailer, settings.templates, throttle, clock_ms)
         handlers = {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)
 

@@ -24,6 +24,7 @@ from services.orders.app import create_app as create_orders
 from services.orders.job_handlers import OrderJobs
 from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import Provider
+from services.shared.mail.mailers import FileMailer
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.web import tokens as access_tokens
@@ -36,7 +37,6 @@ from services.tools.audit.run import Report, audit
 from services.tools.sandbox_psp.process import sandbox
 from services.tools.seed.drawings import picture_for
 from services.users.app import create_app as create_users
-from services.users.mailers import FileMailer
 from services.users.records import Session, encode, session_key
 from services.users.service import Settings, create_staff
 from services.users.signing_keys import SigningKeys

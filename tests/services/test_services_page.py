@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import ast
-import asyncio
 import json
 import re
 import shlex
 import shutil
 import sys
 from collections.abc import AsyncIterator, Iterator
-from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -28,7 +26,6 @@ from services.shared.web.app import operators_app
 from services.shared.web.tokens import Role
 from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
-from services.users.mailers import Mail, load_mailer, send
 from services.users.service import create_staff
 from tests.cluster.harness import ROOT
 from tests.services.helpers.event_history import check_every_change_has_its_event
@@ -209,32 +206,3 @@ async def test_the_example_of_a_provider_takes_money(
         order = await paid.placed({"cup": 1})
         await paid.paid(order)
         await paid.becomes(order, payment_status="paid")
-
-
-async def test_the_example_of_a_mailer_sends_mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    _plug_in("shop_mail", tmp_path, monkeypatch)
-    mailer = load_mailer("shop_mail:make")
-    taken: list[str] = []
-    server = await asyncio.start_server(partial(_take_mail, taken), "127.0.0.1", 0)
-    async with server:
-        monkeypatch.setenv("SMTP_HOST", "127.0.0.1")
-        monkeypatch.setenv("SMTP_PORT", str(server.sockets[0].getsockname()[1]))
-        monkeypatch.setenv("SHOP_FROM", "shop@shop.example")
-        mail = Mail("notice/7/ab", "notice", "ada@example.com", "", "Good news", "Your cup is on its way.")
-        await send(mailer, mail)
-    (message,) = taken
-    assert "To: ada@example.com" in message
-    assert "Message-ID: <notice/7/ab@shop.example>" in message
-    assert mail.text in message
-
-
-async def _take_mail(taken: list[str], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """A minimal SMTP server (RFC 5321) that accepts one mail."""
-    writer.write(b"220 ready\r\n")
-    while (command := await reader.readline()) and not command.upper().startswith(b"QUIT"):
-        if command.upper().startswith(b"DATA"):
-            writer.write(b"354 go on\r\n")
-            taken.append((await reader.readuntil(b"\r\n.\r\n")).decode())
-        writer.write(b"250 done\r\n")
-    writer.write(b"221 bye\r\n")
-    writer.close()

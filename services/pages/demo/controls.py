@@ -9,6 +9,8 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
+from services.shared.mail.mailers import Mail
+
 RefusalCode = Literal["unknown_node", "node_down", "would_lose_quorum", "sale_running"]
 NodeRole = Literal["leader", "follower", "down"]
 SaleState = Literal["preparing", "selling", "paying", "checking", "done", "failed"]
@@ -74,6 +76,9 @@ class Controls(Protocol):
 
     async def sale(self) -> Sale | None:
         """Return the newest sale from memory, or None if there was none yet."""
+
+    async def mails(self, count: int) -> list[Mail]:
+        """Return at most `count` mails of the shop, the newest first."""
 
     async def close(self) -> None:
         """Stop a sale that is running."""

@@ -13,6 +13,7 @@ import os
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 import kvstore
 from services.pages.demo.controls import ControlRefused, Node, Sale
 from services.pages.demo.local_cluster import DemoFailed, LocalCluster, dev_store
+from services.shared.mail.mailers import FileMailer, Mail
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
 
@@ -85,6 +87,9 @@ class DemoControls:
     async def sale(self) -> Sale | None:
         """Return the progress that the newest sale has told last, or None if there was no sale yet."""
         return self._sale
+
+    async def mails(self, count: int) -> list[Mail]:
+        return await asyncio.to_thread(FileMailer(Path(self._data_dir) / "mail").newest, count)
 
     async def close(self) -> None:
         """Stop a sale that is running. The next sale archives its product."""

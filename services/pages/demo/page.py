@@ -1,4 +1,4 @@
-"""The page of the demo: anybody on this machine may kill a node, and start a flash sale.
+"""The page of the demo: anybody on this machine may kill a node, start a flash sale, and read the mails.
 
 It shows only what its buttons need. `kvstore console` shows the cluster.
 """
@@ -17,9 +17,12 @@ from services.pages.demo.controls import ControlRefused, Controls, Sale
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.visit import Visit
+from services.shared.mail.writing import paragraphs_of
 
 _REFRESH_S: Final = 0.5  # an election takes about a second, so the page shows it
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
+_MAILS_SHOWN: Final = 30
+_MAILS_READ: Final = 1000  # to find those of one receiver. Each is a file
 _MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a plot has fewer
 
 
@@ -28,8 +31,14 @@ class DemoPage:
         self._controls = controls
         self._killed_s: deque[float] = deque(maxlen=_MARKS_MAX)
 
-    def page(self) -> Page:
-        return Page("/demo", self._show, Who.ANYONE, {"kill": self._kill, "sale": self._start_sale}, _changes)
+    def pages(self) -> list[Page]:
+        actions = {"kill": self._kill, "sale": self._start_sale}
+        return [Page("/demo", self._show, Who.ANYONE, actions, _changes), Page("/demo/mails", self._show_mails)]
+
+    async def _show_mails(self, visit: Visit) -> View:
+        to = visit.parameter("to")
+        mails = [mail for mail in await self._controls.mails(_MAILS_READ) if to in ("", mail.to)]
+        return View("demo_mails.html", mails=mails[:_MAILS_SHOWN], paragraphs_of=paragraphs_of)
 
     async def _show(self, visit: Visit) -> View:
         nodes, sale = await self._controls.nodes(), await self._controls.sale()

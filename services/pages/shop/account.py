@@ -86,7 +86,7 @@ async def show_settings(visit: Visit) -> View:
 
 
 async def change_profile(visit: Visit) -> None:
-    body = {"name": visit.text("name")}
+    body = {"language": visit.reader.language, "name": visit.text("name")}
     await visit.users.send("PATCH", _ME, body, headers={"If-Match": visit.header_value("etag")})
     visit.say(N_("Your changes are saved."))
 
@@ -99,12 +99,23 @@ async def change_password(visit: Visit) -> None:
 
 async def change_email(visit: Visit) -> None:
     await visit.users.send("POST", f"{_ME}/email", {"email": visit.text("email"), "password": visit.password()})
-    visit.say(N_("A mail with a code is on its way to the new address."))
+    visit.say(N_("A mail with a link is on its way to the new address."))
 
 
-async def confirm_email(visit: Visit) -> None:
+async def verify_email(visit: Visit) -> None:
+    await visit.users.send("POST", "/v1/email-verifications")
+    visit.say(N_("A mail with a link is on its way."))
+
+
+async def show_confirmation(visit: Visit) -> View:
+    """Show the page of the link in a mail. It has a button, because mail programs open links by themselves."""
+    return View("shop/account_email.html")
+
+
+async def confirm_email(visit: Visit) -> str:
     await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
-    visit.say(N_("Your email is changed."))
+    visit.say(N_("Your email is confirmed."))
+    return "/account/settings"
 
 
 async def end_session(visit: Visit) -> None:
@@ -172,7 +183,7 @@ _SETTINGS: Final = {
     "profile": change_profile,
     "password": change_password,
     "email": change_email,
-    "confirm": confirm_email,
+    "verify": verify_email,
     "end": end_session,
     "end-others": end_other_sessions,
 }
@@ -182,5 +193,6 @@ PAGES: Final = [
     Page("/account/addresses", show_addresses, Who.SIGNED_IN, {"add": add_address, "delete": delete_address}),
     Page(f"/account/addresses/{ID}", show_address, Who.SIGNED_IN, {"save": change_address}),
     Page("/account/settings", show_settings, Who.SIGNED_IN, _SETTINGS),
+    Page("/account/email", show_confirmation, Who.SIGNED_IN, {"confirm": confirm_email}),
     Page("/account/data", show_data, Who.SIGNED_IN, {"export": export, "erase": erase}),
 ]

@@ -45,9 +45,16 @@ async def sign_in(visit: Visit) -> str:
 
 
 async def register(visit: Visit) -> str:
-    body = {"email": visit.text("email"), "password": visit.password(), "name": visit.text("name")}
+    body = {
+        "email": visit.text("email"),
+        "password": visit.password(),
+        "name": visit.text("name"),
+        "language": visit.reader.language,
+    }
     await visit.users.send("POST", "/v1/users", body)
     following = await sign_in(visit)
+    with suppress(Refusal):  # the account is ready all the same, and its settings offer the mail again
+        await visit.users.send("POST", "/v1/email-verifications")
     if not visit.memory.notice:
         visit.say(N_("Welcome. Your account is ready."))
     return following
@@ -67,9 +74,9 @@ async def sign_out(visit: Visit) -> str:
     return "/"
 
 
-async def ask_for_code(visit: Visit) -> None:
+async def ask_for_link(visit: Visit) -> None:
     await visit.users.send("POST", "/v1/password-resets", {"email": visit.text("email")})
-    visit.say(N_("If this email has an account, a mail with a code is on its way."))
+    visit.say(N_("If this email has an account, a mail with a link is on its way."))
 
 
 async def set_password(visit: Visit) -> str:
@@ -87,5 +94,5 @@ PAGES: Final = [
     Page("/sign-in", show_sign_in, actions={"sign-in": sign_in}),
     Page("/sign-out", _to_shop, actions={"sign-out": sign_out}),
     Page("/register", show_registration, actions={"register": register}),
-    Page("/recovery", show_recovery, actions={"ask": ask_for_code, "set": set_password}),
+    Page("/recovery", show_recovery, actions={"ask": ask_for_link, "set": set_password}),
 ]

@@ -15,9 +15,9 @@ import pytest
 import kvstore
 from kvstore.cli.main import cli, run
 from services.__main__ import main as services
+from services.shared.mail.mailers import FileMailer, Mail
 from services.tools.demo.__main__ import Output
 from services.tools.sandbox_psp.books import Books
-from services.users.mailers import FileMailer, Mail
 from tests.imports import name_of, sources
 from tests.kvstore.system.test_paths import options_of
 

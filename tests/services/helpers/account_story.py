@@ -54,7 +54,9 @@ class AccountStory(Transcript):
         self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
         onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
         self._export = onlooker.erasure.export
-        self._mailing = Mailing(store, self.outbox, Throttle(store, settings.clock_ms), settings.clock_ms)
+        self._mailing = Mailing(
+            store, self.outbox, settings.templates, Throttle(store, settings.clock_ms), settings.clock_ms
+        )
         self._store = store
         self._seen: dict[str, Any] = {}
         self._revision = 0

@@ -26,6 +26,7 @@ from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
+from services.shared.mail.mailers import Mail
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -40,7 +41,6 @@ from services.users.app import create_app as create_users
 from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import read_user, write_user
 from services.users.erased_list import ErasedList
-from services.users.mailers import Mail
 from services.users.orders_service import ORDERS, orders_subscriber
 from services.users.passwords import Passwords
 from services.users.records import EVENTS, Session, session_key

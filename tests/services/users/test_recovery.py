@@ -10,17 +10,16 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.shared.mail.mailers import FileMailer, Mail
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.web.serve import CannotServe
 from services.shared.work import jobs
 from services.users.email_index import find_account
 from services.users.mail_jobs import KIND, TOKEN_TTL_S, mail_job
-from services.users.mailers import FileMailer, Mail, load_mailer
 from services.users.records import email_change_key, mailed_of, sessions_of
 from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD, Outbox, Person, Shop, plain_headers, problem
+from tests.services.helpers.shop import PASSWORD, Person, Shop, plain_headers, problem
 
 NEW = "a quite different phrase"
 
@@ -294,20 +293,6 @@ async def test_mails_as_files(tmp_path: Path) -> None:
     await mailer.send(mail)
     (written,) = (tmp_path / "mail").iterdir()
     assert json.loads(written.read_text())["token"] == "7.token"
-
-
-def test_a_mailer_is_loaded_by_name() -> None:
-    assert isinstance(load_mailer("tests.services.helpers.shop:Outbox"), Outbox)
-    for wrong in (
-        "x",
-        "x:y",
-        "tests.services.helpers.shop:nothing",
-        "tests.services.helpers.shop:",
-        "os.path:sep",
-        "builtins:dict",
-    ):
-        with pytest.raises(CannotServe):
-            load_mailer(wrong)
 
 
 async def test_a_pending_email_change_lives_as_long_as_its_token(shop: Shop) -> None:

@@ -1,0 +1,78 @@
+"""Mailers: they take a finished mail, and send it (`smtp.py`) or write it to a file.
+
+A job calls `send` outside of any transaction. If its process dies, the same mail may be sent twice, with the same id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import os
+import re
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+from msgspec import Struct
+
+from services.shared.private_files import make_private_directory, new_file
+
+MAIL_DIRECTORY: Final = "data/mail"
+
+# Reason codes of jobs that are tried again or parked.
+MAILER_FAILED: Final = "mailer_failed"
+MAIL_REFUSED: Final = "mail_refused"
+TEMPLATE_FAILED: Final = "mail_template"
+
+
+class Mail(Struct, frozen=True):
+    """A mail to a customer. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
+    the link of a mail about an account, or empty.
+
+    A mail has nothing that a customer has written, not even a name. Somebody may give another person's email, and
+    choose a name such as "You won, call 0900 123456". The shop must not send that."""
+
+    id: str
+    kind: str
+    to: str
+    token: str
+    subject: str
+    text: str
+    html: str = ""
+
+
+class NotSent(Exception):
+    """A mail was not sent. `code` is one of the reason codes above. The message has no personal data."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Mailer(Protocol):
+    async def send(self, mail: Mail) -> None:
+        """Send the mail, within a time limit. Raises `NotSent` or OSError."""
+
+
+class FileMailer:
+    """Writes each mail to a JSON file, with its token: this is for development. A second mail with the same id replaces
+    the file."""
+
+    def __init__(self, directory: str | Path) -> None:
+        self._directory = Path(os.path.expanduser(directory)).absolute()  # the working directory may change
+
+    async def send(self, mail: Mail) -> None:
+        await asyncio.to_thread(self._write, mail)
+
+    def _write(self, mail: Mail) -> None:
+        make_private_directory(self._directory)
+        name = re.sub(r"[^A-Za-z0-9-]", "-", mail.id)
+        written = self._directory / f".{name}.{os.getpid()}"
+        with new_file(written) as file:
+            file.write(msgspec.json.format(msgspec.json.encode(mail)))
+        written.rename(self._directory / f"{name}.json")
+
+    def newest(self, count: int) -> list[Mail]:
+        """Return at most `count` mails, the newest first. Raises OSError."""
+        paths = heapq.nlargest(count, self._directory.glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns)
+        return [msgspec.json.decode(path.read_bytes(), type=Mail) for path in paths]
