@@ -29,6 +29,7 @@ from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment.api import FulfilmentEndpoints
+from services.orders.mails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
@@ -46,6 +47,8 @@ from services.shared.customer_keys import beside, keep_unlocked, keys_checked
 from services.shared.events.api import add_event_endpoints
 from services.shared.events.delivery import Delivery
 from services.shared.events.sending import Networks
+from services.shared.mail.mailers import Mailer
+from services.shared.mail.writing import Templates
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
@@ -75,6 +78,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     providers: Sequence[OpenProvider] = (open_sandbox,)
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
+    mailer: Mailer | None = None  # without one, new orders get no mails
+    templates: Templates = Templates()
     allowance: Allowance | None = None
     webhook_networks: Networks = ()
     declined_cards: int = 0
@@ -90,7 +95,9 @@ def create_app(
     catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
     methods, pricing = PaymentMethods(settings.providers), Pricing(store)
     pay_within_ms = int(settings.pay_within_s * 1000)
-    placement = OrderPlacement(store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods)
+    placement = OrderPlacement(
+        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, has_mails=settings.mailer is not None
+    )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api = Api(
@@ -126,5 +133,7 @@ def create_app(
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
+    if settings.mailer is not None:
+        app.cleanup_ctx.append(beside(OrderMails(store, settings.mailer, settings.templates).worker.keep_running))
     app.on_shutdown.append(results.close)
     return app

@@ -23,6 +23,7 @@ from services.shared.command_line import (
     webhook_network_option,
 )
 from services.shared.local_shop import ORDERS_PORT, SANDBOX_URL, USERS_URL
+from services.shared.mail.options import mail_options, open_mail
 from services.shared.options import print_done
 from services.shared.store.owners import Service
 from services.shared.web.serve import check_service_url
@@ -48,6 +49,7 @@ def provider_options(command: F) -> F:
 @serving_options(ORDERS_PORT)
 @allowance_option(4096)
 @webhook_network_option
+@mail_options("")
 @click.option(
     "--users-url", default=USERS_URL, show_default=True,
     help="Address of the user service, which publishes the keys that verify tokens.",
@@ -106,6 +108,7 @@ def main(
     Variables:
       KVSTORE_URL                  the store of this service
       KVSTORE_CLUSTER_FILE         a file that keeps the id of that store
+      MAIL_URL                     the SMTP server and the sender: see docs/mails.md
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
       ORDERS_KEY_SERVICE           module:function of a key management service, instead
       USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets
@@ -114,13 +117,17 @@ def main(
       SANDBOX_PSP_WEBHOOK_SECRETS  the same
     """
     from services.orders.app import Settings, create_app
+    from services.orders.mails.contents import EXAMPLES
     from services.orders.payments.loading import load_providers
     from services.shared.events.signatures import users_secrets
 
     if users_url:
         check_service_url("--users-url", users_url, options["insecure"])
     limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
+    mailer, templates = open_mail(options, EXAMPLES)
     settings = Settings(
+        mailer=mailer,
+        templates=templates,
         users_url=users_url,
         users_secrets=users_secrets(),
         providers=load_providers(providers, psp_url),

@@ -57,6 +57,7 @@ from services.orders.payments.provider import (
     request_key,
 )
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
+from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.web.tracing import call, join, traceparent
@@ -83,7 +84,11 @@ PARK_REASONS: Final = {
     PAYMENT_MOVED: "The payment changed during each attempt. Retry.",
     VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
     "contended": "Others kept changing the order. Retry.",
-    "mailer_failed": "The mailer accepts no mail. Retry when it works again.",
+    MAILER_FAILED: "The mail server took no mail for hours. The service's log says why. Retry when it works again.",
+    MAIL_REFUSED: "The mail server refuses this mail or its receiver. If the cause is at the server, correct it, then"
+    " retry.",
+    TEMPLATE_FAILED: "The template of a mail has an error. The service's log names it. Correct it, restart the service,"
+    " then retry.",
     Worker.STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
     Worker.UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all"
     " workers, then retry.",

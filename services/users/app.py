@@ -6,11 +6,9 @@ Signing in and asking for a new password never tell whether an account exists.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 
-import structlog
 from aiohttp import web
 
 import kvstore
@@ -26,7 +24,6 @@ from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
 from services.shared.web.streams import Streams
 from services.shared.work.api import WorkEndpoints
-from services.shared.work.worker import PAUSE_S, Worker
 from services.users.api_account import AccountApi, MyAccountApi
 from services.users.api_admin import AdminApi
 from services.users.api_credit import CreditApi
@@ -34,8 +31,6 @@ from services.users.api_sessions import RecoveryApi, SecondFactorApi, SessionsAp
 from services.users.erased_list import ErasedList
 from services.users.passwords import Passwords
 from services.users.service import Settings, UserService
-
-log = structlog.get_logger("services.users")
 
 
 def create_app(
@@ -72,26 +67,10 @@ def create_app(
         yield
         passwords.close()
 
-    async def worker_of(_: web.Application) -> AsyncIterator[None]:
-        working = asyncio.create_task(_keep_at_work(service.worker))
-        yield
-        working.cancel()
-        await asyncio.wait([working])
-
     app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
     if settings.erased_list is not None:
         app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, service.sessions, settings.erased_list).run))
     app.cleanup_ctx.append(passwords_of)
-    app.cleanup_ctx.append(worker_of)
+    app.cleanup_ctx.append(beside(service.worker.keep_running))
     app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry)))
     return app
-
-
-async def _keep_at_work(worker: Worker) -> None:
-    """Run the worker, and start it again after an error. No request would notice that it has stopped."""
-    while True:
-        try:
-            await worker.run()
-        except Exception as error:
-            log.error("worker failed", exc_info=error)
-            await asyncio.sleep(PAUSE_S)

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import sys
 import time
 import uuid
@@ -40,10 +41,12 @@ from services.tools.shoppers.simulation import Simulation
 from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
 from tests.chaos_shop.leavers import Leavers
+from tests.chaos_shop.mails import lost_mails
 from tests.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
 from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.chaos_shop.shop import Shop, nodes_of
 from tests.cluster.harness import ROOT, until
+from tests.services.helpers.mail_server import TAKEN, MailServer
 
 # After many failures a job pauses for five minutes, and further jobs follow.
 QUIET_WITHIN_S = 420.0
@@ -57,6 +60,7 @@ ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 ENDS_PER_MINUTE = 10
+_MAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
 _STORIES_MAX = 20
 
 Stores = dict[Service, kvstore.Client]
@@ -117,15 +121,21 @@ class ShopChaos(Campaign[Options]):
 
     async def play(self) -> None:
         options = self.options
-        opening = Shop.open(
-            self.path, pay_within_minutes=options.pay_within_minutes, seed=options.seed, rates=RATES
-        )  # fmt: skip
         async with (
-            opening as shop,
+            MailServer.open() as mails,
+            Shop.open(
+                self.path,
+                pay_within_minutes=options.pay_within_minutes,
+                seed=options.seed,
+                rates=RATES,
+                mail_url=mails.url,
+            ) as shop,
             aiohttp.ClientSession() as session,
             shop.clusters[Service.ORDERS].client() as store,
         ):
             provider = ProviderControl(session, shop.url("psp"))
+            chance = random.Random(options.seed)
+            mails.answer = lambda: "451 try again later" if chance.random() < _MAILS_REFUSED else TAKEN
             shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
             with self.collecting("wrong answers from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
@@ -133,7 +143,9 @@ class ShopChaos(Campaign[Options]):
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     self.began = time.monotonic()
                     await together(self._shopping(shop, simulation, leavers, provider), beside=[leavers.watch(store)])
+                    mails.answer = lambda: TAKEN
                     await together(self._end(shop, simulation, leavers, provider, store), beside=[leavers.watch(store)])
+                    await self._check_mails(store, mails)
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
 
@@ -285,6 +297,19 @@ class ShopChaos(Campaign[Options]):
         self.figures.audit = await self._audit(shop)
         with checking("replicas differ"):
             await together(*(cluster.converged() for cluster in shop.clusters.values()))
+
+    async def _check_mails(self, store: kvstore.Client, mails: MailServer) -> None:
+        async def none_is_lost() -> bool:
+            nonlocal wanted, lost
+            wanted, lost = await lost_mails(store, mails)
+            return not lost
+
+        wanted, lost = 0, list[str]()
+        with suppress(AssertionError):  # the violation below names them
+            await until(none_is_lost, QUIET_WITHIN_S, "all mails arrive", poll_s=1.0)
+        self.say(f"{wanted - len(lost)} of {wanted} mails about orders have arrived")
+        if lost:
+            self.found("mails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:

@@ -46,7 +46,14 @@ class Shop:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, path: Path, *, pay_within_minutes: float, seed: int, rates: dict[str, float], shares_cluster: bool = False
+        cls,
+        path: Path,
+        *,
+        pay_within_minutes: float,
+        seed: int,
+        rates: dict[str, float],
+        shares_cluster: bool = False,
+        mail_url: str = "",
     ) -> AsyncIterator[Shop]:
         """`rates`: the provider's failures from its first start on, also after every restart."""
         paths = {service: path / service for service in Service}  # each service remembers its cluster there
@@ -83,6 +90,7 @@ class Shop:
             }
             for process in services.values():
                 process.environment = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234", "STORE_CREDIT_URL": users.url}
+                process.environment |= {"MAIL_URL": mail_url, "SHOP_URL": "https://shop.example"}
             await together(*map(stack.enter_async_context, services.values()))
             yield cls(clusters, services)
 

@@ -1,5 +1,5 @@
 # The user service. The secret `users` is its environment: KVSTORE_URL, USERS_MASTER_KEY, USERS_EVENTS_SECRET, and what
-# your mailer needs. Add the mailer's module to the image, and name it with --mailer.
+# mails need: MAIL_URL and SHOP_URL (docs/mails.md).
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment

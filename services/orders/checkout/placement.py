@@ -181,6 +181,8 @@ class OrderPlacement:
         pay_within_ms: int,
         limits: Limits,
         methods: PaymentMethods,
+        *,
+        has_mails: bool = False,
     ) -> None:
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
@@ -190,6 +192,7 @@ class OrderPlacement:
         self._pay_within_ms = pay_within_ms
         self._limits = limits
         self._methods = methods
+        self._has_mails = has_mails
         self._unpaid = UnpaidLimits(store, catalogue, limits, methods)
         self._ids = Ids()
 
@@ -291,6 +294,8 @@ class OrderPlacement:
         _check_for_sale(products, requested)
         country = "" if given.ship_to is UNSET else given.ship_to.country
         order = self._order(products, demand, user_id, requested, terms, country)
+        if self._has_mails and given.contact is not UNSET:
+            order = msgspec.structs.replace(order, is_mailed=True)
         if given.expected_total not in (UNSET, order.total):
             raise _total_changed(order, "expected_total")
         if given.expected_currency not in (UNSET, order.currency):

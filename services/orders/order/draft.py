@@ -16,6 +16,7 @@ Every draft does this:
 - It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
+- It writes the jobs of the mails about the change, if the order gets mails (`mail_jobs.py`).
 - It gives the coupon back when the order is cancelled or expires.
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
@@ -38,6 +39,7 @@ from services.contracts.orders import PaymentFlow
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.order.bodies import order_of, part_body
+from services.orders.order.mail_jobs import OrderMail, mail_job, mail_jobs
 from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_of_order
 from services.orders.order.records import (
     DECODERS,
@@ -401,6 +403,8 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
+        if order.is_mailed:
+            writes += mail_jobs(self._before, self)
         happened = self._order_events()
         if stock:
             happened.append(stock_of_order(order.id, stock))
@@ -451,6 +455,8 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
+    if order.is_mailed:
+        writes.append(mail_job(order, OrderMail.RECEIVED))
     return writes
 
 

@@ -125,6 +125,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `forget_by_ms`: 0, unless the user's account is erased. Then the address is deleted as soon as the order is no
       longer under way, and at this moment at the latest (`erasure.py`).
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
+    - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
     - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
@@ -160,6 +161,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     with_payment: bool = False
     paid_ms: int = 0
     is_due_on_delivery: bool = False
+    is_mailed: bool = False
     quote: Quote = Quote()
     coupon_limit: int = 0
 

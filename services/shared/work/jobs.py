@@ -3,13 +3,14 @@
 Example: an order is placed. The same transaction writes the job `expire` for it, due in half an hour. If the order is
 not paid by then, a worker lets it expire.
 
-Each service has two queues below its own prefix, so no other service can write a job into them.
+Each service has its queues below its own prefix, so no other service can write a job into them.
 
 | prefix | holds |
 |---|---|
 | `{service}/job/`, `{service}/worker/` | the queue for the service's own work, and its workers |
 | `{service}/delivery/` | the queue for webhooks. The processes that serve requests work on it |
-| `{service}/parked/` | the jobs of both that need a person |
+| `orders/mail/` | the queue for mails about orders. The same processes work on it |
+| `{service}/parked/` | the jobs of all queues that need a person |
 
 A job carries the trace of the request that caused it.
 """
@@ -25,6 +26,7 @@ from services.shared.web import tracing
 
 DELIVER_JOB: Final = "deliver"
 FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"
+MAIL_JOB: Final = "order-mail"
 
 # Each partition costs the store a watch. Only the jobs of orders are enough work for many processes.
 _QUEUES: Final = {
@@ -35,10 +37,13 @@ _DELIVERIES: Final = {
     service: kvstore.Queue(service.prefix + b"delivery/", partitions=2, parked=queue.parked_prefix)
     for service, queue in _QUEUES.items()
 }
+_MAILS: Final = kvstore.Queue(b"orders/mail/", partitions=4, parked=_QUEUES[Service.ORDERS].parked_prefix)
 
 
 def queue_of(service: Service, kind: str = "") -> kvstore.Queue:
     """Return the queue for jobs of this kind. Without a kind, return the one for the service's own work."""
+    if kind == MAIL_JOB and service is Service.ORDERS:
+        return _MAILS
     return (_DELIVERIES if kind in (DELIVER_JOB, FORGET_SUBSCRIBER_JOB) else _QUEUES)[service]
 
 

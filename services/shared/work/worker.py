@@ -6,6 +6,7 @@ A handler runs in the trace of the request that caused its job. Its log lines an
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -47,6 +48,15 @@ class Worker(kvstore.Worker):
     def why_not_working(self) -> str:
         """Say why the worker takes no jobs now. Empty if it is working."""
         return "" if self.is_working else "This worker has no lease, or has not looked for its share of the jobs yet"
+
+    async def keep_running(self) -> None:
+        """Run inside a service, and start again after an error. No request would notice that the worker has stopped."""
+        while True:
+            try:
+                await self.run()
+            except Exception as error:
+                log.error("worker failed", exc_info=error)
+                await asyncio.sleep(PAUSE_S)
 
     async def attempt(self, run: JobRun) -> tuple[Ending, str]:
         job = run.job

@@ -206,7 +206,8 @@ class Customer:
         account = self._account
         placement = self._ledger.asks(account, lines, cart_id)
         if "ship_to" in body:
-            body = body | {"contact": {"email": account.email, "language": self._chance.choice(("en", "zh"))}}
+            email = f"buyer-{self._chance.getrandbits(64):x}@example.com"  # one mailbox would get only some mails
+            body = body | {"contact": {"email": email, "language": self._chance.choice(("en", "zh"))}}
             if self._happens(0.2):
                 body["bill_to"] = self._chance.choice(ADDRESSES)
         try:

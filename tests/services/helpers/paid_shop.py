@@ -24,6 +24,7 @@ from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE, SandboxProvider
 from services.orders.payments.loading import OpenProvider
 from services.orders.payments.provider import Ability, Method, Provider
+from services.shared.mail.mailers import Mailer
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
@@ -59,13 +60,14 @@ class PaidShop:
         all_methods: bool = False,
         with_credit: bool = False,
         declined_cards: int = 0,
+        mailer: Mailer | None = None,
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
         self._store_of_users = store_of_users
         self._psp_settings = failures.Settings(**psp_settings)
-        self._lease_s = 2.0
+        self._lease_s, self._mailer = 2.0, mailer
         self._declined_cards = declined_cards
         self._others: list[OpenProvider] = []
         if all_methods:
@@ -86,7 +88,9 @@ class PaidShop:
             self.psp = TestServer(await stack.enter_async_context(sandbox(options)))
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
-            settings = Settings(providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s)
+            settings = Settings(
+                providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s, mailer=self._mailer
+            )
             settings = msgspec.structs.replace(settings, declined_cards=self._declined_cards)
             self.shop = Shop(
                 self._store,

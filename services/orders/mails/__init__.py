@@ -1,0 +1,1 @@
+"""The mails about an order: received, how to pay, paid, shipped, refunded."""

@@ -1,0 +1,78 @@
+"""Which mails a change of an order causes. The change's transaction writes a job for each, so none is lost.
+
+A job has no personal data. `services/orders/mails/` sends the mail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import Final, Protocol
+
+import kvstore
+from services.contracts.orders import PaymentFlow, RefundOrigin
+from services.contracts.states import OrderState, RefundState
+from services.orders.order.records import Order, Payment, Refund, Shipment
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+
+_GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+
+
+class OrderMail(StrEnum):
+    """The kinds of mails. Each is the name of a template."""
+
+    RECEIVED = "order-received"
+    PAYMENT_DUE = "order-payment-due"
+    PAID = "order-paid"
+    SHIPPED = "order-shipped"
+    REFUNDED = "order-refunded"
+    REFUND_FAILED = "order-refund-failed"
+
+
+class WithParts(Protocol):
+    """An order with its parts, before or after a change."""
+
+    @property
+    def order(self) -> Order: ...
+    @property
+    def payments(self) -> Mapping[int, Payment]: ...
+    @property
+    def refunds(self) -> Mapping[int, Refund]: ...
+    @property
+    def shipments(self) -> Mapping[int, Shipment]: ...
+
+
+def mail_job(order: Order, kind: OrderMail, number: int = 0) -> kvstore.Put:
+    """Return the job of a mail. `number` is that of the payment, shipment or refund that the mail is about."""
+    subject = f"{order.id}-{order.events}-{kind}-{number}"
+    return jobs.put(Service.ORDERS, jobs.MAIL_JOB, subject, order=order.id, mail=kind, number=number)
+
+
+def mail_jobs(before: WithParts, after: WithParts) -> list[kvstore.Put]:
+    """Return the jobs of the mails about a change."""
+    return [mail_job(after.order, kind, number) for kind, number in _news(before, after)]
+
+
+def _news(before: WithParts, after: WithParts) -> Iterator[tuple[OrderMail, int]]:
+    if _has_become_paid(before, after):
+        yield OrderMail.PAID, 0
+    for number, payment in after.payments.items():
+        if payment.instructions and not (number in before.payments and before.payments[number].instructions):
+            yield OrderMail.PAYMENT_DUE, number
+    for number in sorted(after.shipments.keys() - before.shipments.keys()):
+        yield OrderMail.SHIPPED, number
+    for number, refund in after.refunds.items():
+        if refund.origin is RefundOrigin.CHARGEBACK:  # the customer's bank tells of it
+            continue
+        was_given_back = number in before.refunds and before.refunds[number].state in _GIVEN_BACK
+        if was_given_back != (refund.state in _GIVEN_BACK):
+            yield OrderMail.REFUND_FAILED if was_given_back else OrderMail.REFUNDED, number
+
+
+def _has_become_paid(before: WithParts, after: WithParts) -> bool:
+    """A payment confirms an order. Only cash on delivery confirms it long before the money comes."""
+    order = after.order
+    if order.live_payment and after.payments[order.live_payment].flow is PaymentFlow.ON_DELIVERY:
+        return before.order.captured == 0 < order.captured
+    return before.order.state is OrderState.PENDING_PAYMENT and order.state is OrderState.CONFIRMED

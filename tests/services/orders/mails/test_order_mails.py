@@ -1,0 +1,131 @@
+"""The mails about an order."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.states import RefundState
+from services.orders.mails import sending
+from services.orders.mails.contents import EXAMPLES, values_of
+from services.orders.order.mail_jobs import OrderMail, mail_jobs
+from services.orders.order.order_store import OrderStore
+from services.shared.mail.mailers import Mail, NotSent
+from services.shared.store.owners import Service
+from services.shared.work.jobs import MAIL_JOB, queue_of
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import Outbox
+
+QUEUE = queue_of(Service.ORDERS, MAIL_JOB)
+CARD = {"token": "tok_ok"}
+
+
+async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **more: Any) -> Any:
+    """Place the order of a guest."""
+    contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
+    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **more}
+    headers = {"Idempotency-Key": secrets.token_hex(16)}
+    answer = await paid.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
+    assert answer.status == 201, await answer.text()
+    return await answer.json()
+
+
+async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> None:
+    async def is_so() -> bool:
+        return (await store.range(prefix=prefix, count_only=True)).count == count
+
+    await until(is_so, PATIENCE_S, f"{count} below {prefix!r}", poll_s=0.01)
+
+
+async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        placed = await ordered(paid, language="zh-CN", payment=CARD)
+        order = placed["order"]
+        mails = [await outbox.next("order-received"), await outbox.next("order-paid")]
+        parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
+        mails += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+    assert (outbox.mails, mails[1].subject) == ([], f"订单 {order['number']} 已付款")
+    assert 'href="https://www.ups.com/track?tracknum=1Z99"' in mails[2].html
+    assert ("合计：€12.50\n\n" in mails[1].text, "€5.00" in mails[3].text) == (True, True)
+    for mail in mails:
+        assert f'/orders/{order["id"]}?token={placed["token"]}"' in mail.html
+        assert "Jackpot" not in mail.text + mail.html
+
+    found = await OrderStore(store).read(order["id"])
+    assert found is not None
+    for kind in OrderMail:  # the templates are tried with the values that they will get
+        assert values_of(found, kind, 1, "xx", "").keys() == EXAMPLES[kind].keys()
+    failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
+    (job,) = mail_jobs(found, failed)
+    assert job.key.endswith(b"order-refund-failed-1")
+
+
+async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 2)
+        await ordered(paid, payment={"provider": "bank_transfer"})
+        assert "IBAN" in (await outbox.next("order-payment-due")).text
+        body = {
+            "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "bob@example.com"},
+            "payment": {"provider": "cash_on_delivery"},
+        }  # fmt: skip
+        order = await paid.did(paid.ada, "/v1/orders", body)
+        await paid.becomes(order, state="confirmed")
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        assert [mail.kind for mail in outbox.mails] == ["order-received"] * 2
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/mark-paid", {"reference": "receipt 1"})
+        assert "token" not in (await outbox.next("order-paid")).text
+
+
+async def test_a_server_that_fails_loses_no_mail_and_delays_no_payment(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Failing(Outbox):
+        code = "mailer_failed"
+
+        async def send(self, mail: Mail) -> None:
+            if self.code:
+                raise NotSent(self.code, "no")
+            await super().send(mail)
+
+    monkeypatch.setattr(QUEUE, "pause_min_s", 0.01)
+    outbox = Failing()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        await ordered(paid, payment=CARD)
+        await count_becomes(store, QUEUE.jobs_prefix, 2)  # the second one says that the order is paid
+        outbox.code = "mail_refused"
+        await count_becomes(store, QUEUE.parked_prefix, 2)
+        outbox.code = ""
+        for job in (await paid.get("/v1/parked-jobs", paid.staff))["data"]:
+            await paid.did(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
+        await outbox.next("order-received")
+        await outbox.next("order-paid")
+
+
+async def test_a_stranger_cannot_flood_a_mailbox(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sending, "UNPAID_MAILS_MAX", 2)
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10_000)
+        for email in ("ada@example.com", "ADA+1@example.com", "a.da@example.com", "ada+2@EXAMPLE.com"):
+            await ordered(paid, email)
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        assert len(outbox.mails) == 2
+        await ordered(paid, payment=CARD)
+        await outbox.next("order-paid")
