@@ -11,6 +11,7 @@ from urllib.parse import quote
 from babel import Locale, UnknownLocaleError, numbers
 
 from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.orders import PaymentFlow
 from services.contracts.prices import PriceMode, rate_text
 from services.orders.order.draft import FullOrder
 from services.orders.order.mail_jobs import OrderMail
@@ -43,8 +44,8 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderMail.PAYMENT_DUE: {**_OF_ORDER, "instructions": "IBAN DE00 1234"},
     OrderMail.PAID: _OF_ORDER,
     OrderMail.SHIPPED: {**_OF_ORDER, **_PARCEL, "tracking_link": "https://carrier.example/1"},
-    OrderMail.REFUNDED: {**_OF_ORDER, "amount": "€5.00"},
-    OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00"},
+    OrderMail.REFUNDED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
+    OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
 }
 
 
@@ -76,7 +77,9 @@ def values_of(found: FullOrder, kind: OrderMail, number: int, language: str, lin
         values["carrier"], values["tracking"] = shipment.carrier, shipment.tracking
         values["tracking_link"] = tracking_link(shipment.carrier, shipment.tracking)
     elif kind in (OrderMail.REFUNDED, OrderMail.REFUND_FAILED):
-        values["amount"] = money(found.refunds[number].amount)
+        refund = found.refunds[number]
+        values["amount"] = money(refund.amount)
+        values["is_credit"] = refund.to_credit or found.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
     return values
 
 

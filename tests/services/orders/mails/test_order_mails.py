@@ -82,11 +82,15 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "bob@example.com"},
             "payment": {"provider": "cash_on_delivery"},
         }  # fmt: skip
-        order = await paid.did(paid.ada, "/v1/orders", body)
+        order = await paid.did(paid.buyer, "/v1/orders", body)
         await paid.becomes(order, state="confirmed")
         await count_becomes(store, QUEUE.jobs_prefix, 0)
         assert [mail.kind for mail in outbox.mails] == ["order-received"] * 2
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/mark-paid", {"reference": "receipt 1"})
+        await paid.did(
+            paid.staff,
+            f"/v1/orders/{order['id']}/payments/1/mark-paid",
+            {"reference": "receipt 1", "amount": order["total"]},
+        )
         assert "token" not in (await outbox.next("order-paid")).text
 
 
