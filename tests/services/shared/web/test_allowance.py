@@ -68,7 +68,7 @@ async def test_refused_orders_do_not_fill_the_store(store: kvstore.Client) -> No
             assert (await shop.order(staff, {"cup": 1})).status == 201
         bob = await shop.customer()
         assert (await shop.order(bob, {"cup": 1})).status == 201  # an order is larger than a refusal
-        assert [(await shop.order(bob, {"nothing": 1})).status for _ in range(4)] == [422, 422, 422, 429]
+        assert [(await shop.order(bob, {"nothing": 1})).status for _ in range(3)] == [422, 422, 429]
 
 
 async def test_a_refused_sign_in_with_the_right_password_is_no_wrong_password(store: kvstore.Client) -> None:
