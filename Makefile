@@ -8,7 +8,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim quotes mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "Every day"
@@ -29,6 +29,7 @@ help:
 	@echo "Faults and attacks"
 	@echo "  make sim              simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
 	@echo "  make quotes           10,000 random quotes and their refunds against the rules in exact fractions (QUOTES=10000)"
+	@echo "  make invoices         the invoices and credit notes of 100 random sales against the schematron of EN 16931 (SALES=100)"
 	@echo "  make mutants          take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
 	@echo "  make mutation         small faults in the code that decides on money, stock and rights: which one does no test notice?"
 	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
@@ -76,6 +77,9 @@ $(VENV)/installed-to-test: pyproject.toml constraints.txt
 
 $(VENV)/installed-to-audit: $(VENV)/installed-to-test
 	$(call install,audit)
+
+$(VENV)/installed-for-invoices: $(VENV)/installed-to-test
+	$(call install,schematron)
 
 comma := ,
 
@@ -141,6 +145,10 @@ sim: $(VENV)/installed-to-test
 QUOTES ?= 10000
 quotes: $(VENV)/installed-to-test
 	QUOTES=$(QUOTES) $(BIN)/python -m pytest -q tests/services/orders/prices/test_calculation.py
+
+SALES ?= 100
+invoices: $(VENV)/installed-for-invoices
+	$(BIN)/python -m tests.services.orders.invoices.schematron $(SALES) $(or $(SEED),1)
 
 mutants: $(VENV)/installed-to-test
 	@echo "python -m tests.simulation.report.mutation_table"

@@ -40,6 +40,7 @@ NAVIGATION = {
         "docs/pages": "In the browser",
         "docs/services": "Services",
         "docs/prices": "Tax, shipping and coupons",
+        "docs/invoices": "Invoices",
         "docs/store-credit": "Store credit",
         "docs/payments": "Payment providers",
         "docs/site/providers": "Their interface",

@@ -17,8 +17,13 @@ MINOR_DIGITS: Final = {one.code: one.exponent for one in Currency if one.exponen
 def amount_text(amount: int, currency: str) -> str:
     """Return the amount with its currency: "12.50 EUR", "1250 JPY". A currency may have left the list since it
     was stored. For such a currency the text gives the minor units: "1250 minor units of ABC"."""
-    digits = MINOR_DIGITS.get(currency)
-    if digits is None:
+    if currency not in MINOR_DIGITS:
         return f"{amount} minor units of {currency}"
-    whole, part = divmod(amount, 10**digits)
-    return f"{whole}.{part:0{digits}} {currency}" if digits else f"{whole} {currency}"
+    return f"{decimal_text(amount, currency)} {currency}"
+
+
+def decimal_text(amount: int, currency: str) -> str:
+    """Return the amount as a decimal number: "12.50", "-0.05". A currency that has left the list has no decimals."""
+    digits = MINOR_DIGITS.get(currency, 0)
+    whole, part = divmod(abs(amount), 10**digits)
+    return f"{'-' * (amount < 0)}{whole}.{part:0{digits}}" if digits else str(amount)

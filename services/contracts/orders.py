@@ -373,6 +373,7 @@ class OverviewBody(Struct, frozen=True):
     actions: list[ActionBody]
     shipping_hold: ShippingHold | None
     owed_refunds: tuple[int, ...]
+    has_documents: bool
 
 
 class NoteBody(Struct, frozen=True):
@@ -396,9 +397,9 @@ class EventBody(Struct, frozen=True):
 
 
 class IntervalStatistics(Struct, frozen=True):
-    """The orders that were placed in one interval, as they are now. `paid` are confirmed or completed. `lost` are
-    cancelling, cancelled or expired. The others wait for payment. `revenue` is the captured less the refunded money, in
-    minor units by currency. Pending refunds are not subtracted. If nothing was captured, the currency is left out."""
+    """What happened in one interval. Later changes count in their own interval. `placed`, `paid` and `lost` are the
+    orders that were placed, confirmed, and cancelled or expired. `revenue` is the captured less the refunded money, in
+    minor units by currency. A refund counts when it succeeds. If no money has moved, the currency is left out."""
 
     begins_at: Timestamp
     placed: int

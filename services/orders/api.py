@@ -32,6 +32,7 @@ from services.orders.checkout.placement import GuestOrderInput, LineItemInput, O
 from services.orders.erasure import forget_guest
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
+from services.orders.invoices.issuing import issue_all
 from services.orders.order import cancellation_rules
 from services.orders.order.bodies import event_of, order_body, order_of, paid_body
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
@@ -366,8 +367,11 @@ class OrderEndpoints:
         """Erase the email and the addresses of a guest's order
 
         This is possible when the order is completed, cancelled or expired. The notes of staff on it are erased too,
-        and it gets no more mails. The orders of an account are erased with the account.
+        and it gets no more mails. The orders of an account are erased with the account. Invoices keep the buyer for
+        as long as `GET /v1/invoicing` says.
         """
+        if not await issue_all(self._store):  # a waiting invoice needs its copy of the address first
+            raise Problem("contended", "Many invoices wait for their numbers: try again")
         answer = await self._orders.change(call.command, call.caller, id, forget_guest)
         if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
             await forget_notes(self._store, [id])

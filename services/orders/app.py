@@ -30,6 +30,7 @@ from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment.api import FulfilmentEndpoints
 from services.orders.mails.sending import OrderMails
+from services.orders.invoices.api import InvoiceApi
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
@@ -121,6 +122,7 @@ def create_app(
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
+    api.add(InvoiceApi(store, orders), tag="Invoices")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")

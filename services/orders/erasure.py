@@ -9,6 +9,8 @@ deletes the address, in the same transaction (`draft.py`). The user was told a l
 user service). On that date the same job runs again, and deletes the remaining addresses. Staff have to look at such an
 order: they can only cancel it.
 
+Invoices keep their own copy of the address, for as long as the shop must keep them (`invoices/issuing.py`).
+
 An order keeps the user's id, which names nobody any more. It also keeps the reasons that people typed. Staff are told
 not to write names into them (docs/orders.md).
 """
@@ -23,6 +25,7 @@ from kvstore import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
+from services.orders.invoices.issuing import FORGET_BUYER, before_erasure
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key, decode_order, order_key, user_orders_of
@@ -75,6 +78,8 @@ def forget_guest(draft: Draft) -> None:
         raise Problem("order_state", "This order belongs to an account: erase the account")
     if draft.order.state not in _ENDED:
         raise Problem("order_state", "The order still needs its address: cancel it, or wait until it has arrived")
+    if draft.order.is_invoiced and draft.has_address:
+        draft.schedule(FORGET_BUYER, str(draft.order.id))
     draft.forget_address()
 
 
@@ -90,7 +95,10 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
             return some_left
         await forget_notes(store, ids)
         ended: list[kvstore.Operation] = []
-        for order in await read_values(store, map(order_key, ids), decode_order):
+        found = await read_values(store, map(order_key, ids), decode_order)
+        if invoiced := [order.id for order in found if order.is_invoiced]:
+            await before_erasure(store, invoiced, by_ms)
+        for order in found:
             if order.state in _ENDED:  # these states are final, and such an order cannot get a new address
                 ended.append(kvstore.Delete(address_key(order.id)))
             else:

@@ -30,6 +30,8 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, PaymentState, RefundState
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
+from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
+from services.orders.invoices.records import ISSUE_JOB
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Draft, FullOrder, copied_order
 from services.orders.order.order_store import OrderStore
@@ -120,6 +122,8 @@ class OrderJobs:
             REFUND_JOB: self.do_refund,
             EXPIRY_JOB: self.do_expiry,
             RECONCILE_JOB: partial(reconcile_page, store),
+            ISSUE_JOB: partial(issue_documents, store),
+            FORGET_BUYER: partial(forget_buyer, store),
             FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
         }
 

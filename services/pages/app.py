@@ -10,6 +10,7 @@ import aiohttp
 from aiohttp import web
 
 import kvstore
+from services.pages import documents
 from services.pages.cookie import HEADER_BYTES_MAX
 from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
@@ -41,6 +42,7 @@ _PARTS = (
     staff_orders,
     staff_products,
     prices,
+    documents,
     customers,
     audit,
 )

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator
 import msgspec
 
 from services.contracts.addresses import PostalAddress
+from services.contracts.invoices import Summary
 from services.contracts.orders import (
     ActionBody,
     ContactBody,
@@ -38,6 +39,7 @@ class OrderView(OverviewBody, frozen=True):
     attention_codes: tuple[str, ...]
     events: Page[EventBody]
     names: dict[str, str]
+    documents: list[Summary]
 
     def action(self, name: str, number: int | None = None) -> ActionBody | None:
         """Return an action if the visitor can take it now. `name` is an `OrderAction`. `number` chooses a part."""
@@ -94,6 +96,7 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
     )
     names = {line.sku: line.name for line in overview.order.lines}
+    documents = await get(f"{path}/documents", list[Summary]) if overview.has_documents else []
     return OrderView(
         **msgspec.structs.asdict(overview),
         ship_to=contact.ship_to if contact is not None else None,
@@ -101,6 +104,7 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         attention_codes=codes,
         events=events,
         names=names,
+        documents=documents,
     )
 
 

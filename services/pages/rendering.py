@@ -17,6 +17,7 @@ import jinja2
 from aiohttp import web
 from markupsafe import Markup
 
+from services.contracts.invoices import number_text
 from services.pages import plots, waits, wording
 from services.pages.reader import LANGUAGES, language_name, translations
 from services.pages.visit import Visit
@@ -97,6 +98,7 @@ def _environment(language: str) -> jinja2.Environment:
         style_path=STYLE_PATH,
         script=Markup(_SCRIPT),  # noqa: S704  # our own file
         languages={code: language_name(code) for code in LANGUAGES},
+        number_text=number_text,
         option_list=_option_list,
         plots=plots,
         waits=waits,

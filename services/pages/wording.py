@@ -222,6 +222,8 @@ REFUSALS: Final = {
     "too_many_declines": N_("Too many cards were declined. Try again in an hour, or pay in another way."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
     "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
+    "no_e_invoice": N_("There is no e-invoice for this document. Please print its page."),
+    "documents_waiting": N_("Some invoices of these days have no number yet. Check that a worker is running."),
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
     "country_fixed": N_("Tax and shipping were calculated for another country. Cancel the order, and order again."),
     "too_many_notes": N_("The order cannot have more notes."),
@@ -238,6 +240,7 @@ _FIELD_ERRORS: Final = {
     "invalid_countries": N_("One of these is not the code of a country. The United Kingdom is GB."),
     "rate_twice": N_("One of these countries has a rate of this class with the same start already."),
     "taxed_export": N_("A country has either tax rates, or is for export."),
+    "period_too_long": N_("Choose a shorter period."),
     "needs_home_tax": N_("First add a tax rate. The shop's own country cannot be for export."),
     "percent_or_amount": N_("Type either a percent or an amount."),
     "ends_too_early": N_("The end must come after the start."),
@@ -307,3 +310,13 @@ def device_name(user_agent: str) -> str:
     systems["Linux"] = "Linux"
     found = [next((name for mark, name in names.items() if mark in user_agent), "") for names in (browsers, systems)]
     return ", ".join(found) if all(found) else user_agent
+
+
+# The name of each kind of document, and the sentence below its sums.
+DOCUMENTS: Final = {
+    "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
+    "credit_note": (N_("Credit note"), N_("This amount was refunded.")),
+    "correction": (N_("Correction"), N_("The refund has failed, so its credit note is cancelled.")),
+    "loss": (N_("Loss"), N_("This amount went back to the customer twice.")),
+    "recovery": (N_("Recovery"), N_("This amount had gone back to the customer twice, and has come back.")),
+}

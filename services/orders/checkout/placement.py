@@ -369,6 +369,7 @@ class OrderPlacement:
             trace=trace,
             quote=priced.quote,
             coupon_limit=terms.offer.coupon.customer_limit if terms.offer else 0,
+            is_invoiced=terms.tables.is_invoicing,
         )
 
     def _attempt(

@@ -17,6 +17,7 @@ Every draft does this:
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
 - It writes the jobs of the mails about the change, if the order gets mails (`mail_jobs.py`).
+- It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
 - It gives the coupon back when the order is cancelled or expires.
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
@@ -38,8 +39,10 @@ import kvstore
 from services.contracts.orders import PaymentFlow
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
+from services.orders.invoices.records import WAITING, causes, issue_job
 from services.orders.order.bodies import order_of, part_body
 from services.orders.order.mail_jobs import OrderMail, mail_job, mail_jobs
+from services.orders.order.movements import record_movement
 from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_of_order
 from services.orders.order.records import (
     DECODERS,
@@ -387,6 +390,10 @@ class Draft:
             order = replace(order, paid_ms=self.now_ms)
         else:
             writes += [kvstore.Put(event_key(order.id, event.seq), encode(event)) for event in self._events]
+        if order.is_invoiced and (asked := self._documents()):
+            order = replace(order, documents=order.documents + len(asked))
+            writes += [*asked, issue_job(self.now_ms)]
+        writes += record_movement(before, order, self._given_twice(), self._before.revision)
         stored = encode(order)
         writes.append(kvstore.Put(order_key(order.id), stored))
         if order.payments and not before.payments:
@@ -411,6 +418,23 @@ class Draft:
         if happened:
             writes.append(EVENT_LOG.append(*happened))
         return [*writes, *self._writes.values()]
+
+    def _documents(self) -> list[kvstore.Append]:
+        """Return a write for each invoice or credit note that the change needs. A job gives them their numbers."""
+        cancelled = tuple(line.cancelled for line in self.order.lines)
+        more: dict[str, Any] = {"at_ms": self.now_ms, "cancelled": cancelled if any(cancelled) else ()}
+        found = causes(self._before.payments, self._before.refunds, self.payments, self.refunds)
+        return [
+            kvstore.Append(WAITING, encode(replace(cause, place=place, **more)))
+            for place, cause in enumerate(found, self._before.order.documents + 1)
+        ]
+
+    def _given_twice(self) -> int:
+        """Return the money that went back twice by this change. That is possible only after a refund."""
+        if not self.refunds:
+            return 0
+        now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self._before))
+        return now - before
 
     def _order_events(self) -> list[Happened]:
         """Return the events for other services. A thing that has changed without an event of its own is `updated`."""

@@ -12,6 +12,7 @@
 | `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
+| `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
 | `job/…`, `worker/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
 
@@ -116,6 +117,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `user_id`: the account, or the number of a guest (`contacts.py`).
     - `quote`: how `total` came about. It never changes.
     - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
+    - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
     - `stock`: the number in which the stock of the unshipped pieces counts.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
@@ -164,6 +166,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_mailed: bool = False
     quote: Quote = Quote()
     coupon_limit: int = 0
+    is_invoiced: bool = False
+    documents: int = 0
 
     @property
     def is_first_paying(self) -> bool:

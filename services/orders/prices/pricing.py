@@ -15,6 +15,7 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.price_tables import ONE_CODE, PriceTables
+from services.orders.invoices.records import SETTINGS_KEY, decode_settings
 from services.orders.prices.records import (
     TABLES_KEY,
     VERSION_KEY,
@@ -92,10 +93,11 @@ class Pricing:
             keys += [coupon_key(code), uses_key(code), customer_uses_key(code, user_id)]
         version, *found = await read_keys(self._store, keys)
         if revision_of(version) != self._plain.tables.version:
-            stored, version, *found = await read_keys(self._store, [TABLES_KEY, *keys])
+            stored, invoicing, version, *found = await read_keys(self._store, [TABLES_KEY, SETTINGS_KEY, *keys])
             if revision_of(version) != self._plain.tables.version:  # many requests may have read it at once
                 given = PriceTables() if stored is None else decode_tables(stored.value)
-                self._plain = Terms(Tables(given, revision_of(version)))
+                is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on
+                self._plain = Terms(Tables(given, revision_of(version), is_invoicing=is_invoicing))
                 self._offers = FIFOCache(_CACHED_MAX)
         tables = self._plain.tables
         if not found or found[0] is None:

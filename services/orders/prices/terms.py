@@ -22,10 +22,11 @@ from services.shared.store.ids import parse_moment
 
 class Tables:
     """The tables, arranged for looking up. `version` is the revision of `VERSION_KEY` at which they were read, and
-    `unchanged` holds until the tables or a coupon change."""
+    `unchanged` holds until the tables, a coupon or the settings of invoices change."""
 
-    def __init__(self, given: PriceTables, version: int) -> None:
+    def __init__(self, given: PriceTables, version: int, *, is_invoicing: bool = False) -> None:
         self.version = version
+        self.is_invoicing = is_invoicing
         self.unchanged = kvstore.unchanged(VERSION_KEY, version)
         self._prices, self._home, self._exports = given.prices, given.home or "", frozenset(given.export_countries)
         self._tax: dict[tuple[str, str], list[tuple[int, int]]] = {}  # start and rate, the latest start first

@@ -1,7 +1,8 @@
-"""Statistics for staff: how many orders were placed in each interval of a period, and what became of them.
+"""Statistics for staff: what happened in each interval of a period. An interval that is over does not change.
 
 Nothing is counted in advance, because that would make each order slower. The orders of the period are read from the
-index by state, the newest first and all at one revision. So an order that changes meanwhile counts exactly once.
+index by state, and its movements by their times (`order/movements.py`): the newest first, and all at one revision. So
+an order that changes meanwhile counts exactly once.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import kvstore
 from services.contracts.orders import IntervalStatistics, StatisticsBody
 from services.contracts.states import OrderState
 from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
-from services.orders.order.records import STATE_INDEX, Order, decode_order, order_key
+from services.orders.order.movements import SOON_MS, Movement, decode_movement, first_movement, movements_from
+from services.orders.order.records import STATE_INDEX, decode_order, order_key
 from services.shared.problems import parameter_problem
 from services.shared.store.ids import Moment, timestamp
 from services.shared.store.records import read_ranges
@@ -27,15 +29,13 @@ from services.shared.web.paging import moment_of
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
 # These limit the cost of one request. A usual order has less than 1 KB, but the largest have 270 KB.
 ORDERS_MAX: Final = 20_000
+MOVEMENTS_MAX: Final = 2 * ORDERS_MAX
 BYTES_MAX: Final = 32 * 1024 * 1024
 # Other requests wait while a result of the store is made or decoded. With these sizes, that takes some milliseconds.
 _PLACES_AT_ONCE: Final = 500
 _ORDERS_AT_ONCE: Final = 100
 _INTERVAL_MINUTES_MAX: Final = 366 * 24 * 60  # a year
 _LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999: a timestamp has four digits for its year
-
-_PAID: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
-_LOST: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED})
 
 
 class StatisticsQuery(Query, frozen=True):
@@ -54,29 +54,45 @@ class _Sums(Struct):
     lost: int = 0
     revenue: Counter[str] = field(default_factory=Counter)
 
-    def add(self, order: Order) -> None:
-        self.placed += 1
-        self.paid += order.state in _PAID
-        self.lost += order.state in _LOST
-        if order.captured:
-            self.revenue[order.currency] += order.captured - (order.refunded - order.refunds_pending)
+    def add(self, movement: Movement) -> None:
+        self.paid += movement.paid
+        self.lost += movement.lost
+        if movement.amount:
+            self.revenue[movement.currency] += movement.amount
 
 
 async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> StatisticsBody:
     """Return the statistics of a period. Raises `Problem` `invalid_parameter`."""
     starts = _starts_ms(query)
     sums = [_Sums() for _ in starts]
+
+    def sums_at(at_ms: int) -> _Sums:
+        return sums[(at_ms - starts.start) // starts.step] if starts.start <= at_ms < starts.stop else _Sums()
+
     count = size_bytes = 0
     is_complete = True
-    async with aclosing(_records_of(store, starts.start, starts.stop)) as records:
+    revision = (await store.range(STATE_INDEX)).revision
+    async with aclosing(_records_of(store, starts.start - SOON_MS, starts.stop, revision)) as records:
         async for record in records:
             count, size_bytes = count + 1, size_bytes + len(record.value)
             if count > ORDERS_MAX or size_bytes > BYTES_MAX:
                 is_complete = False
                 break
             order = decode_order(record.value)
-            if starts.start <= order.created_ms < starts.stop:
-                sums[(order.created_ms - starts.start) // starts.step].add(order)
+            sums_at(order.created_ms).placed += 1
+            if movement := first_movement(order):
+                sums_at(movement.at_ms).add(movement)
+    begin, end, left = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
+    while begin < end:
+        page = await store.range(begin, end, limit=min(left, _PLACES_AT_ONCE), revision=revision, reverse=True)
+        for record in page.records:
+            movement = decode_movement(record.value)
+            sums_at(movement.at_ms).add(movement)
+        left -= len(page.records)
+        if not (page.more and left):
+            is_complete = is_complete and not page.more
+            break
+        end = page.records[-1].key
     intervals = [
         IntervalStatistics(timestamp(start_ms), one.placed, one.paid, one.lost, dict(sorted(one.revenue.items())))
         for start_ms, one in zip(starts, sums, strict=True)
@@ -98,9 +114,10 @@ def _starts_ms(query: StatisticsQuery) -> range:
     return starts
 
 
-async def _records_of(store: kvstore.Client, oldest_ms: int, too_new_ms: int) -> AsyncGenerator[kvstore.Record, None]:
+async def _records_of(
+    store: kvstore.Client, oldest_ms: int, too_new_ms: int, revision: int
+) -> AsyncGenerator[kvstore.Record, None]:
     """Yield the records of the orders of a period and of some seconds around it, the newest first."""
-    revision = (await store.range(STATE_INDEX)).revision
     indexes, (begin, end) = indexes_of(OrderState), span_of(oldest_ms, too_new_ms)
     while places := await read_places(store, indexes, begin, end, _PLACES_AT_ONCE, revision):
         reads = [kvstore.Range(order_key(id_at(place)), revision=revision) for place in places]

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 
 from services.contracts.credit import CreditBody, CreditEntryBody
+from services.contracts.invoices import Invoicing
 from services.contracts.orders import ContactBody, OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
 from services.pages.rendering import View
@@ -133,7 +134,9 @@ async def end_other_sessions(visit: Visit) -> None:
 
 async def show_data(visit: Visit) -> View:
     credit = await visit.users.get(f"{_ME}/credit", CreditBody)
-    return View("shop/account_data.html", balances=[one for one in credit.balances if one.available or one.held])
+    invoicing = await visit.optional(visit.orders, visit.orders.find("/v1/invoicing", Invoicing))
+    balances = [one for one in credit.balances if one.available or one.held]
+    return View("shop/account_data.html", balances=balances, invoicing=invoicing)
 
 
 async def export(visit: Visit) -> web.Response:

@@ -11,6 +11,7 @@ from typing import Any, Final
 import kvstore
 from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
+from services.orders.invoices.records import DOCUMENTS
 from services.orders.order.records import (
     ADDRESSES,
     Order,
@@ -33,6 +34,7 @@ from services.tools.audit import (  # imported because they declare the checks o
 )
 from services.tools.audit.customers import CardTests
 from services.tools.audit.findings import declare
+from services.tools.audit.invoices import DocumentPass
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, return_index_keys, state_index_key, user_index_key
 from services.tools.audit.prices import CouponUses
@@ -64,6 +66,7 @@ class OrderPass:
         self.promised = Promised()
         self.coupon_uses = CouponUses()
         self._card_tests = CardTests(view.findings)
+        self.documents = DocumentPass(view, jobs)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
         self.charged: dict[str, set[str]] = {name: set() for name in with_books}
         self.refunded: dict[str, set[str]] = {name: set() for name in self.charged}
@@ -72,6 +75,8 @@ class OrderPass:
         """Check all orders."""
         groups = {kind: Grouped(self._view, prefix, self._orphan) for kind, (prefix, _) in PARTS.items()}
         addresses = Grouped(self._view, ADDRESSES, self._orphan)
+        documents = Grouped(self._view, DOCUMENTS, self._orphan)
+        await self.documents.begin()
         async for batch in batched(self._view.scan(ORDERS), _BATCH):
             orders: list[tuple[bytes, Order, dict[str, list[Any]]]] = []
             with_address: set[int] = set()
@@ -79,6 +84,7 @@ class OrderPass:
                 name = record.key[len(ORDERS) :]
                 taken = {kind: await group.take(name) for kind, group in groups.items()}
                 address = await addresses.take(name)
+                its_documents = await documents.take(name)
                 order = self._view.decode(decode_order, record)
                 if order is None:
                     continue
@@ -87,9 +93,9 @@ class OrderPass:
                 if address:
                     with_address.add(order.id)
                 parts = {kind: self._decoded(kind, order.id, found) for kind, found in taken.items()}
-                orders.append((record.key, order, parts))
+                orders.append((record.key, order, parts | {"document": its_documents}))
             await self._check(orders, with_address)
-        for group in (*groups.values(), addresses):
+        for group in (*groups.values(), addresses, documents):
             await group.finish()
 
     def _orphan(self, record: kvstore.Record) -> None:
@@ -136,6 +142,7 @@ class OrderPass:
                 open_returns=open_returns.intersection(return_index_keys(order)),
             )
             ORDER_CHECKS.run(case, view.findings)
+            self.documents.add(case, parts["document"])
             self._count(case)
 
     def _count(self, case: Case) -> None:

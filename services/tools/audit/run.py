@@ -14,6 +14,8 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from services.orders.invoices.records import DOCUMENTS, SUMMARIES, WAITING
+from services.orders.order.movements import MOVEMENTS
 from services.orders.order.records import ADDRESSES, NOTES
 from services.orders.payments.provider import Books
 from services.shared.store.audit_log import entries_of
@@ -37,7 +39,7 @@ _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
-    entries_of(Service.ORDERS),
+    entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, MOVEMENTS,
 )  # fmt: skip
 
 
@@ -110,6 +112,7 @@ async def _run(
     checked["notes"] = await check_notes(view, jobs)
     checked["products"] = await stock.check_stock(view, over_orders.promised)
     checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
+    checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["stored answers"] = await answers.check_answers(view)
     checked["carts"] = await answers.check_carts(view)

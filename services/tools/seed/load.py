@@ -31,6 +31,8 @@ from services.orders.catalogue.indexes import product_operations
 from services.orders.catalogue.pictures import file_operations, showing_operations
 from services.orders.catalogue.records import Adjustment, picture_hash_key, product_key
 from services.orders.catalogue.resizing import Picture, picture_of
+from services.orders.invoices.api import InvoicingInput, checked_invoicing
+from services.orders.invoices.records import SETTINGS_KEY
 from services.orders.prices.api import CouponInput, PriceTablesInput, checked_coupon, checked_tables
 from services.orders.prices.records import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
 from services.shared.problems import Problem
@@ -90,12 +92,15 @@ async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Lo
 
 
 async def load_prices(store: kvstore.Client) -> None:
-    """Write the tables of tax and shipping and the coupons, if the shop has never had tables. Raises `KvError`."""
+    """Write the tables of tax and shipping and the coupons, and switch invoices on, if the shop has never had any of
+    them. Raises `KvError`."""
     tables = StoredTables(**asdict(checked_tables(convert(prices.TABLES, PriceTablesInput))))
     writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), NEW_VERSION]
     for code, coupon in prices.COUPONS.items():
         writes.append(kvstore.Put(coupon_key(code), encode(checked_coupon(code, convert(coupon, CouponInput)))))
-    await store.txn([kvstore.absent(key) for key in (TABLES_KEY, *map(coupon_key, prices.COUPONS))], writes)
+    writes.append(kvstore.Put(SETTINGS_KEY, encode(checked_invoicing(convert(prices.INVOICING, InvoicingInput)))))
+    keys = (TABLES_KEY, SETTINGS_KEY, *map(coupon_key, prices.COUPONS))
+    await store.txn([kvstore.absent(key) for key in keys], writes)
 
 
 async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:

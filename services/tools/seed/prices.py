@@ -34,3 +34,15 @@ COUPONS: Final[dict[str, dict[str, Any]]] = {
     "WELCOME10": {"percent": 10},
     "FIVE": {"amount": 500, "currency": "EUR", "goods_min": 2500, "customer_limit": 1},
 }
+# The body of `PUT /v1/invoicing`.
+INVOICING: Final[dict[str, Any]] = {
+    "address": {
+        "name": "Example Shop GmbH",
+        "line1": "Musterstraße 1",
+        "postal_code": "10115",
+        "city": "Berlin",
+        "country": "DE",
+    },
+    "vat_id": "DE123456789",
+    "footer": "This shop is an example. It has sold nothing.",
+}

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from services.contracts import credit
 from services.contracts.orders import is_guest
-from services.tools.seed.prices import REDUCED, TABLES
+from services.tools.seed.prices import INVOICING, REDUCED, TABLES
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused
 from services.tools.shoppers.ledger import Ledger, OrderNote
@@ -81,8 +81,9 @@ class Staff:
 
     async def open_shop(self, stock: int) -> None:
         """Create coupons, and products with at least `stock` pieces of each. If the shop has no tables of tax and
-        shipping, give it those of the test data. Raises `Broken`, `GaveUp`."""
+        shipping, give it those of the test data, and invoices. Raises `Broken`, `GaveUp`."""
         if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
+            await self._account.ask("PUT", "/v1/invoicing", body=INVOICING)
             await self._account.ask("PUT", "/v1/price-tables", body=TABLES)
         for code in COUPONS:
             await self._put_coupon(code)

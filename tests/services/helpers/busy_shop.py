@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import kvstore
+from services.orders.invoices.issuing import issue_all
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import ChargeEntry, RefundEntry
+from services.tools.seed.prices import INVOICING
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
@@ -64,6 +66,7 @@ def take_snapshot() -> Snapshot:
             ):
                 orders = await be_busy(paid)
                 await paid.stop_workers()
+                await issue_all(store)
                 await _asleep(paid, orders)
                 charges = await paid.books.charges()
                 refunds = await paid.books.refunds()
@@ -82,6 +85,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
     await paid.shop.stock(staff, "pot", 50, price=4000)
     await paid.shop.stock(staff, "leaflet", 50, price=0)
     await paid.did(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
+    assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=staff.headers)).ok
     orders: dict[str, int] = {}
 
     def path(name: str) -> str:

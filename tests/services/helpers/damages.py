@@ -292,6 +292,47 @@ async def a_cent_of_tax_on_the_wrong_line(it: Damaged) -> str:
     return it.order("coupon")
 
 
+@damage("document_numbers")
+async def a_gap_in_the_numbers(it: Damaged) -> str:
+    await it.delete(f"orders/document/{2:016}")
+    return f"orders/document/{3:016}"
+
+
+@damage("document_numbers")
+async def a_number_that_was_taken_and_not_used(it: Damaged) -> str:
+    return await it.set("orders/document-counter", number=(await it.read("orders/document-counter"))["number"] + 1)
+
+
+@damage("document_changed")
+async def an_invoice_with_another_seller(it: Damaged) -> str:
+    key = f"orders/order-document/{it.orders['returned']}/{1:016}"
+    await it.set(key, seller={**(await it.read(key))["seller"], "vat_id": "DE999999999"})
+    return f"orders/document/{1:016}"
+
+
+@damage("document_sums")
+async def a_refund_without_its_credit_note(it: Damaged) -> str:
+    await it.delete((await it.keys(f"orders/order-document/{it.orders['cancelled']}/"))[1])
+    await it.set(it.order("cancelled"), documents=1)
+    return it.order("cancelled")
+
+
+@damage("forgotten_document")
+async def a_document_that_waits_for_ever(it: Damaged) -> str:
+    cause = {"v": 1, "kind": "invoice", "order_id": it.orders["placed"], "amount": 1, "provider": "", "charge": ""}
+    await it.put("orders/document-waiting/1", cause)
+    for key in await it.keys("orders/job/"):
+        if "/issue-documents/" in key:
+            await it.delete(key)
+    return "orders/document-waiting/"
+
+
+@damage("movement_sums")
+async def money_that_the_statistics_miss(it: Damaged) -> str:
+    await it.delete_all("orders/movement/")
+    return "orders/movement/"
+
+
 @damage("coupon_uses")
 async def a_coupon_given_back_too_early(it: Damaged) -> str:
     await it.put("orders/coupon-uses/TEN", 1)

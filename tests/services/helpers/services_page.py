@@ -169,6 +169,7 @@ PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
     "events.md": {},
     "prices.md": {},
     "store-credit.md": {},
+    "invoices.md": {},
     "pages.md": {"options": lambda: options("pages")},
 }
 

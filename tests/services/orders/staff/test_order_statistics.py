@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import OrderState
+from services.orders.order.movements import Movement, movements_from, record_movement
 from services.orders.order.records import Order, order_key, order_state_key
 from services.orders.staff import statistics
 from services.shared.store.ids import first_id, order_number, timestamp
@@ -38,34 +40,49 @@ async def read(shop: Shop, length_ms: int, **more: Any) -> Any:
     return await answer.json()
 
 
-async def test_each_order_counts_in_the_interval_in_which_it_was_placed(shop: Shop) -> None:
+async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop) -> None:
     length_ms = 2 * HOUR_MS + 10
+
+    def change(after_ms: int, before: dict[str, Any], after: dict[str, Any]) -> list[kvstore.Put]:
+        order = Order(1, "", 7, OrderState.PENDING_PAYMENT, "EUR", (), 5, NOON_MS, updated_ms=NOON_MS + after_ms)
+        return record_movement(replace(order, **before), replace(order, **before | after), 0, after_ms)
+
+    sold = {"state": OrderState.CONFIRMED, "captured": 5}
+    cancelling = {"state": OrderState.CANCELLING, "refunded": 5, "refunds_pending": 5}
+    assert not change(9, {}, sold | {"paid_ms": NOON_MS + 9}), "the usual sale has no record"
     for writes in (
-        order_at(-1, "completed", captured=1),
-        order_at(0, "completed", captured=900, refunded=300, refunds_pending=100),
-        order_at(1, "confirmed", "JPY", captured=50),
-        order_at(2, "confirmed", "USD", authorised=5),
-        order_at(3, "pending_payment"),
-        order_at(HOUR_MS - 1, "cancelling", captured=40, refunded=40, refunds_pending=40),
-        order_at(2 * HOUR_MS, "cancelled", captured=70, refunded=70),
-        order_at(length_ms - 1, "expired"),
-        order_at(length_ms, "completed", captured=1),
+        order_at(-2, "completed", captured=5, paid_ms=NOON_MS - 1),
+        order_at(-1, "completed", "JPY", captured=5, paid_ms=NOON_MS),
+        order_at(0, "cancelled", captured=5, refunded=5, paid_ms=NOON_MS + 9),
+        change(HOUR_MS, sold, cancelling),
+        change(2 * HOUR_MS, sold | cancelling, {"state": OrderState.CANCELLED, "refunds_pending": 0}),
+        order_at(3, "confirmed", captured=5, paid_ms=NOON_MS + HOUR_MS + 1),
+        change(HOUR_MS + 1, {}, sold | {"paid_ms": NOON_MS + HOUR_MS + 1}),
+        order_at(length_ms - 1, "pending_payment"),
+        order_at(length_ms, "completed", captured=5, paid_ms=NOON_MS + length_ms),
+        change(length_ms, {}, {"state": OrderState.EXPIRED}),
     ):
         await shop.store.txn(success=writes)
     assert await read(shop, length_ms) == {
         "intervals": [
-            {"begins_at": timestamp(NOON_MS), "placed": 5, "paid": 3, "lost": 1, "revenue": {"EUR": 740, "JPY": 50}},
-            {"begins_at": timestamp(NOON_MS + HOUR_MS), "placed": 0, "paid": 0, "lost": 0, "revenue": {}},
-            {"begins_at": timestamp(NOON_MS + 2 * HOUR_MS), "placed": 2, "paid": 0, "lost": 2, "revenue": {"EUR": 0}},
+            {"begins_at": timestamp(NOON_MS), "placed": 2, "paid": 2, "lost": 0, "revenue": {"EUR": 5, "JPY": 5}},
+            {"begins_at": timestamp(NOON_MS + HOUR_MS), "placed": 0, "paid": 1, "lost": 1, "revenue": {"EUR": 5}},
+            {"begins_at": timestamp(NOON_MS + 2 * HOUR_MS), "placed": 1, "paid": 0, "lost": 0, "revenue": {"EUR": -5}},
         ],
         "is_complete": True,
     }
-    assert [interval["placed"] for interval in (await read(shop, length_ms, interval_minutes=45))["intervals"]] == [
-        4,
-        1,
-        2,
-    ]
+    assert [one["placed"] for one in (await read(shop, length_ms, interval_minutes=45))["intervals"]] == [2, 0, 1]
     assert await read(shop, 0) == {"intervals": [], "is_complete": True}
+
+
+async def test_beyond_the_limit_the_oldest_movements_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(5):
+        await shop.store.put(movements_from(NOON_MS + number), encode(Movement(NOON_MS + number, "EUR", 10**number)))
+    monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 3)
+    for most, revenue in ((5, 11111), (4, 11110)):
+        monkeypatch.setattr(statistics, "MOVEMENTS_MAX", most)
+        found = await read(shop, HOUR_MS)
+        assert (found["intervals"][0]["revenue"], found["is_complete"]) == ({"EUR": revenue}, most == 5)
 
 
 async def test_beyond_the_limits_the_oldest_orders_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,11 +99,15 @@ async def test_beyond_the_limits_the_oldest_orders_are_left_out(shop: Shop, monk
 
 
 async def test_the_statistics_are_those_of_one_revision(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    await shop.store.txn(success=[*order_at(5, "confirmed"), *order_at(6, "confirmed")])
+    paid_ms = NOON_MS + 9
+    await shop.store.txn(
+        success=[*order_at(5, "confirmed", paid_ms=paid_ms), *order_at(6, "confirmed", paid_ms=paid_ms)]
+    )
     monkeypatch.setattr(statistics, "_PLACES_AT_ONCE", 1)
 
     async def read_after_a_change(store: kvstore.Client, ranges: list[kvstore.Range]) -> Any:
         await shop.store.txn(success=[*order_at(4, "expired"), *order_at(5, "cancelled")])
+        await shop.store.put(movements_from(paid_ms), encode(Movement(paid_ms, "EUR", lost=1)))
         return await read_ranges(store, ranges)
 
     monkeypatch.setattr(statistics, "read_ranges", read_after_a_change)

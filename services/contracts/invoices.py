@@ -1,0 +1,140 @@
+"""Invoices and credit notes, as the order service stores them and answers with them. docs/invoices.md has the rules."""
+
+from __future__ import annotations
+
+from datetime import date
+from enum import StrEnum
+
+from msgspec import Struct
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.prices import PriceMode, Taxed
+from services.shared.store.ids import Timestamp
+
+
+class Seller(Struct, frozen=True):
+    """The shop, as its invoices name it. It has a `vat_id`, a `tax_number`, or both. `exemption` says why a sale
+    without tax has none. `footer` stands at the end of each document."""
+
+    address: PostalAddress
+    vat_id: str = ""
+    tax_number: str = ""
+    exemption: str = ""
+    footer: str = ""
+
+
+class Invoicing(Struct, frozen=True):
+    """The settings of invoices. While `is_on` is true, new orders get them. `time_zone` decides their dates. After an
+    erasure, documents keep the buyer's address for `keep_years` after the end of their year."""
+
+    seller: Seller
+    is_on: bool
+    time_zone: str
+    keep_years: int
+
+    def last_day_kept(self, issued_on: date) -> date:
+        """Return the last day on which a document keeps the address of an erased customer."""
+        return date(issued_on.year + self.keep_years, 12, 31)
+
+
+class DocumentKind(StrEnum):
+    """The reason for a document.
+
+    - `invoice`: money was captured.
+    - `credit_note`: a refund has succeeded.
+    - `correction`: a refund has failed after its credit note.
+    - `loss`: money went back to the customer twice. `recovery`: such money came back. These two are for the shop's own
+      books. They have no tax, and customers do not see them.
+    """
+
+    INVOICE = "invoice"
+    CREDIT_NOTE = "credit_note"
+    CORRECTION = "correction"
+    LOSS = "loss"
+    RECOVERY = "recovery"
+
+    @property
+    def sign(self) -> int:
+        """1 if the shop got the money, and -1 if it gave it."""
+        return -1 if self in (DocumentKind.CREDIT_NOTE, DocumentKind.LOSS) else 1
+
+    @property
+    def is_for_customer(self) -> bool:
+        return self not in (DocumentKind.LOSS, DocumentKind.RECOVERY)
+
+
+class Reference(Struct, frozen=True):
+    """An earlier document."""
+
+    number: int
+    issued_on: date
+
+
+class Summary(Struct, frozen=True):
+    """A document without its lines. No amount is negative: `kind` says which way the money went.
+
+    - `number`: all documents of the shop have one series, which begins with 1 and has no gaps.
+    - `issued_on`: the day of `issued_at` in the shop's time zone. A higher number never has an earlier `issued_at`.
+    - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a refund by other means.
+    - `refund`: the number of the order's refund, or 0.
+    - `refers_to`: the order's first invoice for a credit note, and the credit note for a correction.
+    - `country`: where the goods go, or empty.
+    """
+
+    number: int
+    kind: DocumentKind
+    issued_at: Timestamp
+    issued_on: date
+    order_id: int
+    currency: str
+    total: int
+    by_rate: tuple[Taxed, ...]
+    country: str
+    is_export: bool
+    provider: str
+    charge: str
+    refund: int
+    refers_to: Reference | None
+
+
+class LineKind(StrEnum):
+    """What a line is for: pieces of a product, shipping, or an amount that names no pieces."""
+
+    GOODS = "goods"
+    SHIPPING = "shipping"
+    AMOUNT = "amount"
+
+
+class DocumentLine(Struct, frozen=True, omit_defaults=True):
+    """A line of a document. `amount` is after the `discount`. `unit_price` and `discount` are gross or net, as the
+    document's `prices` says. They are 0 unless the line has all pieces of the order's line."""
+
+    kind: LineKind
+    amount: Taxed
+    quantity: int = 1
+    sku: str = ""
+    name: str = ""
+    unit_price: int = 0
+    discount: int = 0
+
+
+class Document(Struct, frozen=True):
+    """An invoice, a credit note or another document. It never changes."""
+
+    summary: Summary
+    seller: Seller
+    order_number: str
+    prices: PriceMode
+    coupon: str
+    lines: tuple[DocumentLine, ...]
+
+
+class DocumentBody(Document, frozen=True):
+    """A document with its buyer. That is null if the order had no address, or if the time to keep it has ended."""
+
+    buyer: PostalAddress | None
+
+
+def number_text(number: int) -> str:
+    """Return the number of a document as it is printed: "000042"."""
+    return f"{number:06}"

@@ -1,0 +1,113 @@
+"""A document as XML by EN 16931, in the syntax CII. `factur-x` writes it. `BT-…` and `BG-…` are the standard's names of
+fields and of groups. `make invoices` checks the result against the official schematron."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Any, Final
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.currencies import MINOR_DIGITS, decimal_text
+from services.contracts.invoices import DocumentBody, DocumentKind, DocumentLine, LineKind, number_text
+from services.contracts.prices import rate_text
+from services.shared.problems import Problem
+
+_TYPES: Final = {DocumentKind.INVOICE: "380", DocumentKind.CREDIT_NOTE: "381", DocumentKind.CORRECTION: "383"}
+_PIECE: Final = "C62"
+_NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+_COUNTRY_CODES: Final = {"XK": "1A"}  # the standard's list has another code for Kosovo
+
+
+def xml_of(document: DocumentBody) -> bytes:
+    """Return the XML, in UTF-8. Raises `Problem` `no_e_invoice`."""
+    from facturx import generate_cii_xml  # it is slow to import, and most processes never need it
+
+    summary, seller = document.summary, document.seller
+    if summary.kind not in _TYPES:
+        raise Problem("no_e_invoice", "This document is only for the shop's own books")
+    if MINOR_DIGITS.get(summary.currency, 0) > 2:
+        raise Problem("no_e_invoice", f"EN 16931 allows two decimals, and {summary.currency} has more: print the page")
+    money = partial(decimal_text, currency=summary.currency)
+    net, named = sum(one.net for one in summary.by_rate), summary.refers_to
+    unknown = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
+    fields = {
+        "BT-1": number_text(summary.number),
+        "BT-2": summary.issued_on,
+        "BT-3": _TYPES[summary.kind],
+        "BT-5": summary.currency,
+        "BT-14": document.order_number,
+        "BG-1": [{"BT-22": seller.footer}] if seller.footer.strip() else [],
+        "BG-3": [{"BT-25": number_text(named.number), "BT-26": named.issued_on}] if named else [],
+        "BG-4": _party(seller.address)
+        | {"vat_identifier": seller.vat_id, "tax_identifier": seller.tax_number}
+        | ({} if seller.vat_id else {"identifiers": {None: seller.tax_number}}),
+        "BG-7": _party(document.buyer) if document.buyer else unknown,
+        "BT-72": summary.issued_on,
+        "BG-25": [_line(document, place, line) for place, line in enumerate(document.lines, 1)],
+        "BG-23": [
+            {"BT-116": money(one.net), "BT-117": money(one.tax), "BT-119": rate_text(one.rate)}
+            | _category(document, one.rate)
+            for one in summary.by_rate
+        ],
+        "BT-106": money(net),
+        "BT-109": money(net),
+        "BT-110": money(summary.total - net),
+        "BT-112": money(summary.total),
+        "BT-113": money(summary.total),  # a document follows its money, so nothing is due
+        "BT-115": money(0),
+    }
+    xml: bytes = generate_cii_xml(_cleaned(fields), level="en16931", check_xsd=False, check_schematron=False)
+    return xml
+
+
+def _line(document: DocumentBody, place: int, line: DocumentLine) -> dict[str, Any]:
+    """The price is that of all pieces (BT-149). The net price of one piece would need endless decimals."""
+    net = decimal_text(line.amount.net, document.summary.currency)
+    unnamed = "Shipping" if line.kind is LineKind.SHIPPING else f"Part of order {document.order_number}"
+    return {
+        "BT-126": str(place),
+        "BT-153": line.name or unnamed,
+        "BT-155": line.sku,
+        "BT-129": str(line.quantity),
+        "BT-130": _PIECE,
+        "BT-146": net,
+        "BT-149": str(line.quantity),
+        "BT-131": net,
+        "BT-151": _category(document, line.amount.rate)["BT-118"],
+        "BT-152": rate_text(line.amount.rate),
+    }
+
+
+def _category(document: DocumentBody, rate: int) -> dict[str, str]:
+    """Return the tax category, and the reason if no tax is due. The category of an export needs a VAT id."""
+    if rate:
+        return {"BT-118": "S"}
+    if document.summary.is_export:
+        return {"BT-118": "G" if document.seller.vat_id else "E", "BT-120": "Export"}
+    return {"BT-118": "E", "BT-120": document.seller.exemption} if document.seller.exemption else {"BT-118": "Z"}
+
+
+def _party(address: PostalAddress) -> dict[str, Any]:
+    return {
+        "name": address.name,
+        "addr_l1": address.line1,
+        "addr_l2": address.line2,
+        "postcode": address.postal_code,
+        "city": address.city,
+        "country_subdivision": address.region,
+        "country_code": _country(address.country),
+    }
+
+
+def _country(code: str) -> str:
+    return _COUNTRY_CODES.get(code, code)
+
+
+def _cleaned(value: Any) -> Any:
+    """Return the fields without the characters that XML cannot hold."""
+    if isinstance(value, dict):
+        return {name: _cleaned(one) for name, one in value.items()}
+    if isinstance(value, list):
+        return [_cleaned(one) for one in value]
+    return _NOT_IN_XML.sub("\ufffd", value) if isinstance(value, str) else value

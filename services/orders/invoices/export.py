@@ -1,0 +1,92 @@
+"""The documents of a period as CSV (RFC 4180), for the accountant. A document has a row for each of its tax rates."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterator
+from typing import Final
+
+import kvstore
+from services.contracts.currencies import decimal_text
+from services.contracts.invoices import Summary, number_text
+from services.contracts.prices import rate_text
+from services.orders.invoices.records import (
+    COUNTER_KEY,
+    WAITING,
+    Counter,
+    decode_cause,
+    decode_counter,
+    decode_summary,
+    summary_key,
+)
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.ids import now_ms, order_number, parse_moment
+from services.shared.store.records import read_values
+
+DOCUMENTS_MAX: Final = 100_000  # some 20 MB, which the service and the pages hold in memory
+_PAGE: Final = 500  # other requests wait while a page becomes rows
+COLUMNS: Final = (
+    "number", "kind", "date", "time", "order", "refers_to", "country", "is_export", "provider", "charge", "currency",
+    "tax_rate", "net", "tax", "gross",
+)  # fmt: skip
+
+
+async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
+    """Return the file for the documents from `from_ms` until before `to_ms`. It is never incomplete. Raises `Problem`:
+    `invalid_parameter`, `documents_waiting`."""
+    if from_ms > to_ms:
+        raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
+    reads = [kvstore.Range(WAITING, kvstore.prefix_end(WAITING), 1), kvstore.Range(COUNTER_KEY)]
+    waiting, counted = (one.records for one in (await store.txn(success=reads)).ranges)
+    counter = decode_counter(counted[0].value) if counted else Counter()
+    if waiting and max(counter.issued_ms, decode_cause(waiting[0].value).at_ms) < to_ms <= now_ms():
+        raise Problem("documents_waiting", "Check that a worker is running, and try again")
+    first, end = [await _first_from(store, at_ms, counter.number) for at_ms in (from_ms, to_ms)]
+    if end - first > DOCUMENTS_MAX:
+        detail = f"The period has {end - first} documents, and a file at most {DOCUMENTS_MAX}: choose a shorter one"
+        raise parameter_problem("issued_to", "period_too_long", detail)
+    text = io.StringIO()
+    writer = csv.writer(text, quoting=csv.QUOTE_ALL)  # so a semicolon begins no new cell, whatever the reader expects
+    writer.writerow(COLUMNS)
+    while first < end:  # summaries never change, so the pages need no common revision
+        page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE)).records
+        assert page, "the numbers have no gaps"
+        summaries = [decode_summary(record.value) for record in page]
+        writer.writerows(row for summary in summaries for row in _rows(summary))
+        first = summaries[-1].number + 1
+    return text.getvalue().encode()
+
+
+async def _first_from(store: kvstore.Client, at_ms: int, last: int) -> int:
+    """Return the number of the first document at or after a moment. Times rise with the numbers, so this bisects."""
+    low, high = 1, last + 1
+    while low < high:
+        middle = (low + high) // 2
+        (summary,) = await read_values(store, [summary_key(middle)], decode_summary)
+        low, high = (middle + 1, high) if (parse_moment(summary.issued_at) or 0) < at_ms else (low, middle)
+    return low
+
+
+def _rows(summary: Summary) -> Iterator[list[str]]:
+    texts = [
+        number_text(summary.number),
+        summary.kind.value,
+        summary.issued_on.isoformat(),
+        summary.issued_at,
+        order_number(summary.order_id),
+        number_text(summary.refers_to.number) if summary.refers_to else "",
+        summary.country,
+        "yes" if summary.is_export else "no",
+        summary.provider,
+        summary.charge,
+        summary.currency,
+    ]
+    for one in summary.by_rate:
+        amounts = (decimal_text(summary.kind.sign * part, summary.currency) for part in (one.net, one.tax, one.gross))
+        yield [*map(_harmless, texts), rate_text(one.rate), *amounts]
+
+
+def _harmless(text: str) -> str:
+    """Return a text that no spreadsheet takes for a formula. A provider chooses the id of its charge."""
+    return f"'{text}" if text and not text[0].isalnum() else text

@@ -1,0 +1,126 @@
+"""The store's records of invoices and their keys, and the writes with which a change of an order asks for a document.
+
+| key, after `orders/` | holds |
+|---|---|
+| `invoicing` | `StoredInvoicing`. It is never deleted. A change also writes the version of the price tables |
+| `document-waiting/{revision}-{n}` | `Cause`: a document that has no number yet. The keys are in the order of commits |
+| `document-counter` | `Counter`: the last number |
+| `document/{number}` | `StoredSummary` |
+| `order-document/{order}/{number}` | `StoredDocument` |
+| `document-buyer/{order}` | a copy of the order's encrypted address record, as it was at the first invoice |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import kvstore
+from services.contracts.invoices import Document, DocumentKind, Invoicing, Summary
+from services.contracts.states import RefundState
+from services.orders.order.records import Payment, Refund
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+
+SETTINGS_KEY: Final = b"orders/invoicing"
+WAITING: Final = b"orders/document-waiting/"
+COUNTER_KEY: Final = b"orders/document-counter"
+SUMMARIES: Final = b"orders/document/"
+DOCUMENTS: Final = b"orders/order-document/"
+BUYERS: Final = b"orders/document-buyer/"
+
+ISSUE_JOB: Final = "issue-documents"
+OUTSIDE: Final = "outside"  # in the place of a provider
+# All causes within this time share one job, which is due at the end of it. So a busy shop numbers many at once.
+_SHARED_MS: Final = 250
+_GIVEN: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+
+
+class StoredInvoicing(Invoicing, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredSummary(Summary, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredDocument(Document, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class Counter(Struct, frozen=True, tag_field="v", tag=1):
+    """The number and the time of the newest document."""
+
+    number: int = 0
+    issued_ms: int = 0
+
+
+class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` has the cancelled
+    pieces of each line at that moment, and is empty if there were none."""
+
+    kind: DocumentKind
+    order_id: int
+    amount: int
+    provider: str
+    charge: str
+    refund: int = 0
+    place: int = 0
+    at_ms: int = 0
+    cancelled: tuple[int, ...] = ()
+
+
+decode_settings = msgspec.json.Decoder(StoredInvoicing).decode
+decode_summary = msgspec.json.Decoder(StoredSummary).decode
+decode_document = msgspec.json.Decoder(StoredDocument).decode
+decode_counter = msgspec.json.Decoder(Counter).decode
+decode_cause = msgspec.json.Decoder(Cause).decode
+
+
+def summary_key(number: int) -> bytes:
+    return b"%b%016d" % (SUMMARIES, number)
+
+
+def documents_of(order_id: int) -> bytes:
+    return b"%b%d/" % (DOCUMENTS, order_id)
+
+
+def document_key(order_id: int, number: int) -> bytes:
+    return b"%b%016d" % (documents_of(order_id), number)
+
+
+def buyer_key(order_id: int) -> bytes:
+    return b"%b%d" % (BUYERS, order_id)
+
+
+def issue_job(now_ms: int) -> kvstore.Put:
+    """Return the write of the job that numbers all waiting documents."""
+    due_ms = (now_ms // _SHARED_MS + 1) * _SHARED_MS
+    return jobs.put(Service.ORDERS, ISSUE_JOB, "all", due_ms=due_ms, traceparent="")
+
+
+def causes(
+    payments_before: Mapping[int, Payment],
+    refunds_before: Mapping[int, Refund],
+    payments: Mapping[int, Payment],
+    refunds: Mapping[int, Refund],
+) -> Iterator[Cause]:
+    """Yield the money that a change of an order has moved. This compares records, so no rule can forget a document."""
+    for attempt, payment in payments.items():
+        was = payments_before.get(attempt)
+        where = payment.provider, payment.charge
+        if (captured := payment.captured - (was.captured if was else 0)) > 0:
+            yield Cause(DocumentKind.INVOICE, payment.order_id, captured, *where)
+        if twice := payment.given_twice - (was.given_twice if was else 0):
+            yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)
+    for number, refund in refunds.items():
+        before = refunds_before.get(number)
+        was_in, is_in = (one.state if one and one.state in _GIVEN else None for one in (before, refund))
+        for kind, state in ((DocumentKind.CORRECTION, was_in), (DocumentKind.CREDIT_NOTE, is_in)):
+            if state is not None and was_in is not is_in:
+                payment = payments[refund.attempt]
+                where = (OUTSIDE, "") if state is RefundState.SETTLED_OUTSIDE else (payment.provider, payment.charge)
+                yield Cause(kind, refund.order_id, refund.amount, *where, refund=number)

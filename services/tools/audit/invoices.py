@@ -1,0 +1,142 @@
+"""Checks of invoices and credit notes, and of the movements from which the statistics are made."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import astuple
+
+import kvstore
+from services.contracts.invoices import Document
+from services.contracts.prices import Taxed
+from services.orders.invoices.records import (
+    COUNTER_KEY,
+    DOCUMENTS,
+    ISSUE_JOB,
+    SUMMARIES,
+    WAITING,
+    Cause,
+    decode_cause,
+    decode_counter,
+    decode_document,
+    decode_summary,
+)
+from services.orders.order.movements import MOVEMENTS, decode_movement
+from services.tools.audit.findings import Difference, declare
+from services.tools.audit.order_case import Case, DurableJobs
+from services.tools.audit.view import PAGE_RECORDS, View, batched
+
+NUMBERS: Final = declare(
+    "document_numbers", "Documents have the numbers from 1 to the counter, each once, and their times never fall."
+)
+CHANGED: Final = declare("document_changed", "A document was written once, and its summary says the same.")
+SUMS: Final = declare(
+    "document_sums",
+    "Each document adds up. An order's invoices are its captured money, and have the tax of its quote. Its credit"
+    " notes, less their corrections, are its refunds.",
+)
+FORGOTTEN: Final = declare("forgotten_document", "Documents that wait for a number have a job.")
+MOVEMENT_SUMS: Final = declare("movement_sums", "The money of the statistics is the money that the orders have kept.")
+_SIGNS: Final = {"invoice": 1, "credit_note": -1, "correction": 1, "loss": -1, "recovery": 1}
+
+
+class DocumentPass:
+    """Call `begin`, then `add` for each order, then `end`. Only the waiting documents are held in memory."""
+
+    def __init__(self, view: View, jobs: DurableJobs) -> None:
+        self._view = view
+        self._jobs = jobs
+        self._waiting: defaultdict[int, list[Cause]] = defaultdict(list)
+        self._of_orders = 0
+        self._kept: Counter[str] = Counter()  # by currency, without the money that needs no movement
+
+    async def begin(self) -> None:
+        """Read the waiting documents."""
+        async for record in self._view.scan(WAITING):
+            if (cause := self._view.decode(decode_cause, record)) is not None:
+                self._waiting[cause.order_id].append(cause)
+        if self._waiting and not self._jobs.has(ISSUE_JOB, "all"):
+            self._view.findings.add(FORGOTTEN, WAITING, f"a job {ISSUE_JOB}/all", "none")
+
+    def add(self, case: Case, records: Sequence[kvstore.Record]) -> None:
+        """Check the documents of an order."""
+        view, order = self._view, case.order
+        self._of_orders += len(records)
+        documents = [one for record in records if (one := view.decode(decode_document, record)) is not None]
+        for difference in _sums(case, documents, self._waiting.pop(order.id, [])):
+            view.findings.add(SUMS, *difference)
+        is_soon = order.paid_ms and 0 <= order.paid_ms - order.created_ms < 60_000
+        kept = order.captured - order.refunded + order.refunds_pending - sum(one.given_twice for one in case.payments)
+        self._kept[order.currency] += kept - (order.total if is_soon else 0)
+
+    async def end(self) -> int:
+        """Check the series and the movements. Return the number of documents."""
+        view, findings = self._view, self._view.findings
+        for order_id in self._waiting:
+            findings.add(SUMS, WAITING, f"an order {order_id}", "none")
+        last, last_at, count = 0, "", 0
+        async for batch in batched(view.scan(SUMMARIES), PAGE_RECORDS):
+            read = [(record, one) for record in batch if (one := view.decode(decode_summary, record)) is not None]
+            full = await view.get([b"%b%d/%016d" % (DOCUMENTS, one.order_id, one.number) for _, one in read])
+            for (record, summary), stored in zip(read, full, strict=True):
+                if summary.number != last + 1 or record.key != b"%b%016d" % (SUMMARIES, summary.number):
+                    findings.add(NUMBERS, record.key, f"number {last + 1}", summary.number)
+                if summary.issued_at < last_at:
+                    findings.add(NUMBERS, record.key, f"a time from {last_at} on", summary.issued_at)
+                last, last_at, count = summary.number, summary.issued_at, count + 1
+                document = stored and view.decode(decode_document, stored)
+                if not (stored and document) or astuple(document.summary) != astuple(summary):
+                    findings.add(CHANGED, record.key, "a document with this summary", "another one, or none")
+                elif (record.version, stored.version) != (1, 1):
+                    findings.add(CHANGED, record.key, "one write", max(record.version, stored.version))
+        (counted,) = await view.get([COUNTER_KEY])
+        counter = counted and view.decode(decode_counter, counted)
+        if (found := (counter.number if counter else 0, self._of_orders)) != (last, count):
+            findings.add(NUMBERS, COUNTER_KEY, f"the counter at {last}, and {count} documents of orders", found)
+        async for record in view.scan(MOVEMENTS):
+            if (movement := view.decode(decode_movement, record)) is not None:
+                self._kept[movement.currency] -= movement.amount
+        for currency, missing in self._kept.items():
+            if missing:
+                findings.add(MOVEMENT_SUMS, MOVEMENTS, f"no difference in {currency}", missing)
+        return count
+
+
+def _sums(case: Case, documents: Sequence[Document], waiting: Sequence[Cause]) -> Iterator[Difference]:
+    order = case.order
+    if (count := len(documents) + len(waiting)) != order.documents or (count and not order.is_invoiced):
+        yield Difference(case.key, f"{order.documents if order.is_invoiced else 0} documents", count)
+    if not order.is_invoiced:
+        return
+    invoiced: Counter[tuple[int, str]] = Counter()
+    for document in documents:
+        summary, of_lines = document.summary, _by_rate([line.amount for line in document.lines])
+        is_right = all(0 <= line.amount.tax == line.amount.gross - line.amount.net for line in document.lines)
+        is_right &= of_lines == _by_rate(summary.by_rate) and summary.currency == order.currency
+        if not is_right or sum(one.gross for one in summary.by_rate) != summary.total:
+            yield Difference(case.key, f"lines of document {summary.number} that add up", summary.by_rate)
+        if summary.kind == "invoice":
+            invoiced += of_lines
+    is_whole = order.payments == 1 and order.captured == order.total and not waiting
+    if is_whole and not any(line.cancelled for line in order.lines) and invoiced != _by_rate(order.quote.by_rate):
+        yield Difference(case.key, f"invoices for {order.quote.by_rate}", dict(invoiced))
+    expected = Counter({"captured": order.captured, "given twice": -sum(one.given_twice for one in case.payments)})
+    for refund in case.refunds:
+        expected[f"refund {refund.number}"] = -refund.amount * (refund.state in ("succeeded", "settled_outside"))
+    found: Counter[str] = Counter()
+    moved = [(one.summary.kind, one.summary.refund, one.summary.total) for one in documents]
+    for kind, number, amount in (*moved, *((one.kind, one.refund, one.amount) for one in waiting)):
+        name = "captured" if kind == "invoice" else f"refund {number}" if number else "given twice"
+        found[name] += _SIGNS[kind] * amount
+    for name in sorted(expected.keys() | found.keys()):
+        if expected[name] != found[name]:
+            yield Difference(case.key, f"documents for {expected[name]} ({name})", found[name])
+
+
+def _by_rate(parts: Sequence[Taxed]) -> Counter[tuple[int, str]]:
+    sums: Counter[tuple[int, str]] = Counter()
+    for part in parts:
+        sums.update({(part.rate, "net"): part.net, (part.rate, "tax"): part.tax, (part.rate, "gross"): part.gross})
+    return sums

@@ -1,0 +1,73 @@
+"""Random sales with their documents, without a store."""
+
+from __future__ import annotations
+
+from random import Random
+
+from msgspec.structs import asdict
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Seller
+from services.contracts.prices import PriceMode, pieces_of, price_without
+from services.contracts.states import OrderState, RefundState
+from services.orders.invoices.contents import document_of
+from services.orders.invoices.records import Cause, Counter
+from services.orders.order.records import Order, OrderLine, Refund
+from services.orders.prices.calculation import Discount, Item, calculate
+
+_NAMES = ("Lamp", "Tea <green> & black", "茶杯", "Odd \uffff sign")
+_RATES = (19000, 7000, 5500, 9975, 0)
+_SHOP = PostalAddress("Shop GmbH", "Musterstraße 1", "", "10115", "Berlin", "", "DE", "")
+_SELLERS = (
+    Seller(_SHOP, "DE123456789"),
+    Seller(_SHOP, "DE123456789", "12/345/67890", footer="Two\nlines"),
+    Seller(_SHOP, tax_number="12/345/67890", exemption="A small business charges no tax"),
+)
+_NOW_MS = 1_800_000_000_000
+
+
+def _order(chance: Random) -> Order:
+    count = chance.choice((1, 2, 3, 12))
+    items = [Item(chance.randint(10, 30_000), chance.randint(1, 7), chance.choice(_RATES)) for _ in range(count)]
+    off = chance.choice((Discount(), Discount("TEN", percent=10), Discount("FEW", amount=3)))
+    shipping, is_export = chance.choice((0, 495)), chance.random() < 0.2
+    priced = calculate(
+        items, chance.choice(list(PriceMode)), off, lambda _: shipping, "CH" if is_export else "DE", is_export
+    )
+    lines = tuple(
+        OrderLine(f"sku-{place}", chance.choice(_NAMES), item.quantity, **asdict(line))
+        for place, (item, line) in enumerate(zip(items, priced.lines, strict=True))
+    )
+    currency = chance.choice(("EUR", "EUR", "USD", "JPY"))
+    return Order(1, "A-1", 7, OrderState.CONFIRMED, currency, lines, priced.total, _NOW_MS, quote=priced.quote)
+
+
+def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
+    """Return an order and its documents. It is paid at once, in parts, or without a cancelled piece. Then a line may be
+    refunded, and that refund may fail."""
+    order, settings = _order(chance), Invoicing(chance.choice(_SELLERS), True, "Europe/Berlin", 10)
+    country = chance.choice(("DE", "CH", "XK", ""))
+    buyer = PostalAddress("Ada", "1 Street", "Flat 2", "", "Town", "North", country, "") if country else None
+    documents: list[DocumentBody] = []
+
+    def issue(kind: DocumentKind, amount: int, refund: Refund | None = None, cancelled: tuple[int, ...] = ()) -> None:
+        cause = Cause(kind, order.id, amount, "sandbox", "ch_1", refund.number if refund else 0, cancelled=cancelled)
+        earlier = [one.summary for one in documents]
+        document = document_of(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
+        documents.append(DocumentBody(**asdict(document), buyer=buyer))
+
+    way, line = chance.random(), order.lines[-1]
+    if way < 0.2 and len(order.lines) > 1:
+        gone = (1, *[0] * (len(order.lines) - 1))
+        issue(DocumentKind.INVOICE, price_without(order.total, zip(order.lines, gone, strict=True)), cancelled=gone)
+    else:
+        cuts = sorted(chance.sample(range(1, order.total), 2)) if way < 0.4 else []
+        for begin, end in zip([0, *cuts], [*cuts, order.total], strict=True):
+            issue(DocumentKind.INVOICE, end - begin)
+    if chance.random() < 0.7:
+        piece = pieces_of(line, 0, 1)
+        refund = Refund(1, 1, 1, RefundState.SUCCEEDED, piece.gross, order.currency, "", "", 0, 0)  # BYRATE
+        issue(DocumentKind.CREDIT_NOTE, refund.amount, refund)
+        if chance.random() < 0.3:
+            issue(DocumentKind.CORRECTION, refund.amount, refund)
+    return order, documents

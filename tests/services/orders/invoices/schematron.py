@@ -1,0 +1,50 @@
+"""Checks random documents against the schema and the official schematron of EN 16931: `make invoices`."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from importlib.resources import files
+from random import Random
+from xml.etree import ElementTree
+
+from facturx import xml_check_xsd
+from saxonche import PySaxonProcessor
+
+from services.orders.invoices.e_invoice import xml_of
+from tests.services.orders.invoices.random_sales import documents_of_a_sale
+
+_RULES = files("facturx") / "xsd_and_schematron/facturx-en16931/FACTUR-X_EN16931.xslt"
+_SVRL = "{http://purl.oclc.org/dsdl/svrl}"
+
+
+def main(count: int, seed: int) -> int:
+    """Check all documents of `count` random sales. Return the number of findings."""
+    processor = PySaxonProcessor(license=False)
+    rules = processor.new_xslt30_processor().compile_stylesheet(stylesheet_file=str(_RULES))
+
+    def findings(xml: str) -> list[str]:
+        report = ElementTree.fromstring(rules.transform_to_string(xdm_node=processor.parse_xml(xml_text=xml)))
+        found = [*report.iter(f"{_SVRL}failed-assert"), *report.iter(f"{_SVRL}successful-report")]
+        return [" ".join("".join(one.itertext()).split()) for one in found]
+
+    kinds: Counter[str] = Counter()
+    wrong = 0
+    for sale in range(seed, seed + count):
+        for document in documents_of_a_sale(Random(sale))[1]:
+            xml = xml_of(document)
+            xml_check_xsd(xml, flavor="factur-x", level="en16931")
+            if not kinds:
+                assert findings(xml.decode().replace("GrandTotalAmount>", "GrandTotalAmount>1", 1)), (
+                    "the rules do not run"
+                )
+            kinds[document.summary.kind.value] += 1
+            for finding in findings(xml.decode()):
+                wrong += 1
+                print(f"SEED={sale}, document {document.summary.number}: {finding}")
+    print(f"{wrong} findings in {kinds.total()} documents: {dict(kinds)}")
+    return wrong
+
+
+if __name__ == "__main__":
+    sys.exit(bool(main(int(sys.argv[1]), int(sys.argv[2]))))

@@ -1,0 +1,194 @@
+"""Invoices and credit notes: their figures, their numbers, the export, and erasure."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import io
+from collections.abc import AsyncIterator, Sequence
+from datetime import UTC, datetime
+from decimal import Decimal
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.contracts.orders import CaptureMode
+from services.contracts.prices import by_rate
+from services.orders import erasure
+from services.orders.invoices import issuing
+from services.orders.invoices.records import WAITING
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import address_key
+from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.adapters.sandbox import CARD
+from services.orders.payments.provider import Charge
+from services.shared.store.ids import now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from services.shared.work.worker import Handler
+from services.tools.audit.run import audit
+from services.tools.seed.prices import INVOICING, TABLES
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import problem
+from tests.services.orders.invoices.random_sales import documents_of_a_sale
+
+ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
+ALWAYS = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
+
+
+async def put(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
+    answer = await paid.shop.orders.put(path, json=body, headers=paid.staff.headers)
+    assert answer.ok, await answer.text()
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, workers=0) as it:
+        await it.shop.stock(it.staff, "cup", 1000, price=1190)
+        await put(it, "/v1/price-tables", TABLES)
+        await put(it, "/v1/invoicing", INVOICING)
+        yield it
+
+
+async def sold(paid: PaidShop, charge: str = "ch_1") -> int:
+    """Place an order for 28.70, and record its money as a worker would. Return its id."""
+    order = await paid.placed(ship_to=ADDRESS)
+
+    def pay(draft: Draft) -> None:
+        payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
+        payment_rules.authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
+
+    await OrderStore(paid.shop.store).apply(order["id"], pay)
+    return int(order["id"])
+
+
+async def exported(paid: PaidShop, period: str = ALWAYS) -> list[dict[str, str]]:
+    answer = await paid.shop.orders.get(f"/v1/document-export?{period}", headers=paid.staff.headers)
+    assert answer.status == 200, await answer.text()
+    return list(csv.DictReader(io.StringIO(await answer.text())))
+
+
+def test_the_invoices_of_a_sale_have_the_tax_of_its_quote_however_it_is_paid() -> None:
+    for seed in range(300):
+        order, documents = documents_of_a_sale(Random(seed))
+        invoiced = by_rate(part for one in documents if one.summary.kind == "invoice" for part in one.summary.by_rate)
+        assert invoiced == order.quote.by_rate or sum(one.gross for one in invoiced) < order.total, seed
+
+
+async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_provider(paid: PaidShop) -> None:
+    paid.start_workers(2)
+    order = await paid.placed(ship_to=ADDRESS)
+    path = f"/v1/orders/{order['id']}"
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed")
+    await paid.did(paid.staff, f"{path}/refunds", {"amount": 1190, "reason": "late"})
+
+    async def has_both() -> bool:
+        return len(await exported(paid)) == 2
+
+    await until(has_both, PATIENCE_S, "two documents", poll_s=0.02)
+    invoice = await paid.get(f"{path}/documents/1")
+    assert invoice["summary"]["by_rate"] == order["quote"]["by_rate"]
+    assert [(line["kind"], line["amount"]["gross"]) for line in invoice["lines"]] == [
+        ("goods", 2380),
+        ("shipping", 490),
+    ]
+    assert (invoice["buyer"]["name"], invoice["seller"]["vat_id"]) == ("Ada", "DE123456789")
+    rows, (charge,) = await exported(paid), await paid.charges()
+    assert [(row["kind"], row["refers_to"], row["tax"]) for row in rows] == [
+        ("invoice", "", "4.58"),
+        ("credit_note", "000001", "-1.90"),
+    ]
+    assert sum(Decimal(row["gross"]) for row in rows) * 100 == charge.captured - charge.refunded
+    xml = await (await paid.shop.orders.get(f"{path}/documents/2/xml", headers=paid.buyer.headers)).text()
+    assert ">381</ram:TypeCode>" in xml
+    assert ">11.90</ram:GrandTotalAmount>" in xml
+
+    await put(paid, "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False})
+    assert await paid.get(f"{path}/documents/1") == invoice
+    stranger = await paid.shop.customer()
+    for rest in ("", "/1", "/1/xml"):
+        await problem(await paid.shop.orders.get(f"{path}/documents{rest}", headers=stranger.headers), 404, "not_found")
+    later = await paid.placed(ship_to=ADDRESS)
+    await paid.paid(later)
+    await paid.becomes(later, state="confirmed")
+    assert await paid.get(f"/v1/orders/{later['id']}/documents") == []
+    await problem(
+        await paid.shop.orders.get(f"/v1/orders/{later['id']}/documents/1", headers=paid.buyer.headers),
+        404,
+        "not_found",
+    )
+    assert not (await audit(paid.shop.store, paid.books)).violations
+
+
+async def test_many_who_number_at_once_leave_no_gap(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = paid.shop.store
+    monkeypatch.setattr(issuing, "BATCH", 3)
+    ids = [await sold(paid) for _ in range(10)]
+    assert not (await audit(store)).violations
+    await asyncio.gather(*(issuing.issue_all(store) for _ in range(4)))
+    listed = (await paid.get("/v1/documents", paid.staff))["data"]
+    assert [(one["number"], one["order_id"]) for one in reversed(listed)] == list(enumerate(ids, 1))
+    assert not (await store.range(prefix=WAITING)).records
+    assert not (await audit(store)).violations
+    middle = listed[5]["issued_at"]
+    rows = await exported(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
+    assert [int(row["number"]) for row in rows] == sorted(one["number"] for one in listed if one["issued_at"] >= middle)
+
+
+async def test_money_that_comes_back_or_goes_twice_has_its_document(paid: PaidShop) -> None:
+    order_id, orders = await sold(paid, "=cmd()"), OrderStore(paid.shop.store)
+
+    async def provider_says(refunded: int, charged_back: int) -> None:
+        charge = Charge("=cmd()", "EUR", 2870, 2870, refunded, charged_back=charged_back)
+        await orders.apply(order_id, lambda draft: reconciliation_rules.reconcile(draft, 1, charge))
+
+    for refunded, charged_back in ((0, 1000), (0, 0), (2870, 0), (2870, 500)):
+        await provider_says(refunded, charged_back)
+    closed = f"/v1/document-export?issued_from=2000-01-01T00:00:00Z&issued_to={timestamp(now_ms())}"
+    await problem(await paid.shop.orders.get(closed, headers=paid.staff.headers), 409, "documents_waiting")
+    assert [one["number"] for one in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
+    assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await exported(paid)] == [
+        ("invoice", "", "28.70", "'=cmd()"),
+        ("credit_note", "000001", "-10.00", "'=cmd()"),
+        ("correction", "000002", "10.00", "'=cmd()"),
+        ("credit_note", "000001", "-28.70", "'=cmd()"),
+        ("loss", "", "-5.00", "'=cmd()"),
+    ]
+    assert not (await audit(paid.shop.store)).violations
+
+
+async def test_erasure_spares_the_buyer_until_the_shops_date(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = paid.shop.store
+    order_id = await sold(paid)
+    path = f"/v1/orders/{order_id}/documents/1"
+    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
+    await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
+    assert await store.get(address_key(order_id)) is None
+    kept = await paid.get(path, paid.staff)
+    assert kept["buyer"]["name"] == "Ada"
+
+    free = datetime(int(kept["summary"]["issued_on"][:4]) + 11, 1, 1, tzinfo=UTC)
+    for late_ms, is_kept in ((-1, True), (0, False)):
+        monkeypatch.setattr(issuing, "now_ms", lambda late_ms=late_ms: int(free.timestamp()) * 1000 + late_ms)
+        (record,) = [one for one in await all_jobs(store) if b"/forget-buyer/" in one.key]
+        await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
+        assert await paid.get(path, paid.staff) == (kept if is_kept else {**kept, "buyer": None})
+
+
+async def all_jobs(store: kvstore.Client) -> Sequence[kvstore.Record]:
+    return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+
+
+async def run_job(store: kvstore.Client, job: kvstore.Put, handler: Handler) -> None:
+    await store.txn(success=[job])
+    record = await store.get(job.key)
+    assert record is not None
+    await handler(kvstore.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
