@@ -98,7 +98,7 @@ class Summary(Struct, frozen=True):
 
 
 class LineKind(StrEnum):
-    """What a line is for: pieces of a product, shipping, or an amount that names no pieces."""
+    """The subject of a line: pieces of a product, shipping, or an amount that names no pieces."""
 
     GOODS = "goods"
     SHIPPING = "shipping"
@@ -119,7 +119,8 @@ class DocumentLine(Struct, frozen=True, omit_defaults=True):
 
 
 class Document(Struct, frozen=True):
-    """An invoice, a credit note or another document. It never changes."""
+    """An invoice, a credit note or another document. It never changes. The document of a refund has a line for each
+    tax rate. `refunded_goods` and `refunds_shipping` say what the refund was for."""
 
     summary: Summary
     seller: Seller
@@ -127,6 +128,8 @@ class Document(Struct, frozen=True):
     prices: PriceMode
     coupon: str
     lines: tuple[DocumentLine, ...]
+    refunded_goods: tuple[str, ...]
+    refunds_shipping: bool
 
 
 class DocumentBody(Document, frozen=True):

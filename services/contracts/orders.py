@@ -397,7 +397,7 @@ class EventBody(Struct, frozen=True):
 
 
 class IntervalStatistics(Struct, frozen=True):
-    """What happened in one interval. Later changes count in their own interval. `placed`, `paid` and `lost` are the
+    """The events of one interval. Later changes count in their own interval. `placed`, `paid` and `lost` are the
     orders that were placed, confirmed, and cancelled or expired. `revenue` is the captured less the refunded money, in
     minor units by currency. A refund counts when it succeeds. If no money has moved, the currency is left out."""
 

@@ -23,7 +23,7 @@ def document_of(
     if cause.kind is DocumentKind.INVOICE:
         lines = _sold(cause, order, invoices)
     elif refund is not None:
-        lines = _refunded(refund, order)
+        lines = [DocumentLine(LineKind.AMOUNT, one) for one in cause.by_rate]
         of_refund = [one for one in earlier if one.refund == refund.number]
         named = invoices[:1] if cause.kind is DocumentKind.CREDIT_NOTE else of_refund[-1:]
     else:
@@ -46,7 +46,8 @@ def document_of(
         refund=cause.refund,
         refers_to=Reference(named[0].number, named[0].issued_on) if named else None,
     )
-    return StoredDocument(summary, settings.seller, order.number, quote.prices, quote.coupon, tuple(lines))
+    refunded = _refunded_goods(refund, order), refund is not None and bool(refund.shipping)
+    return StoredDocument(summary, settings.seller, order.number, quote.prices, quote.coupon, tuple(lines), *refunded)
 
 
 def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
@@ -93,5 +94,8 @@ def _shares(amount: int, wholes: Sequence[Taxed]) -> list[DocumentLine]:
     return lines
 
 
-def _refunded(refund: Refund, order: Order) -> list[DocumentLine]:
-    return _shares(refund.amount, order.quote.by_rate)
+def _refunded_goods(refund: Refund | None, order: Order) -> tuple[str, ...]:
+    if refund is None:
+        return ()
+    names = {line.sku: line.name for line in order.lines}
+    return tuple(f"{one.quantity} × {names[one.sku]}" if one.quantity else names[one.sku] for one in refund.lines)

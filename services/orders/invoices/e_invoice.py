@@ -31,13 +31,14 @@ def xml_of(document: DocumentBody) -> bytes:
     money = partial(decimal_text, currency=summary.currency)
     net, named = sum(one.net for one in summary.by_rate), summary.refers_to
     unknown = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
+    refunded = [*document.refunded_goods, *["Shipping"] * document.refunds_shipping]
     fields = {
         "BT-1": number_text(summary.number),
         "BT-2": summary.issued_on,
         "BT-3": _TYPES[summary.kind],
         "BT-5": summary.currency,
         "BT-14": document.order_number,
-        "BG-1": [{"BT-22": seller.footer}] if seller.footer.strip() else [],
+        "BG-1": [{"BT-22": note} for note in (", ".join(refunded), seller.footer) if note.strip()],
         "BG-3": [{"BT-25": number_text(named.number), "BT-26": named.issued_on}] if named else [],
         "BG-4": _party(seller.address)
         | {"vat_identifier": seller.vat_id, "tax_identifier": seller.tax_number}

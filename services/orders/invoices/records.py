@@ -19,7 +19,9 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from services.contracts import credit
 from services.contracts.invoices import Document, DocumentKind, Invoicing, Summary
+from services.contracts.prices import Taxed
 from services.contracts.states import RefundState
 from services.orders.order.records import Payment, Refund
 from services.shared.store.owners import Service
@@ -60,7 +62,7 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` has the cancelled
-    pieces of each line at that moment, and is empty if there were none."""
+    pieces of each line at that moment, and is empty if there were none. `by_rate` is that of the refund at that moment."""
 
     kind: DocumentKind
     order_id: int
@@ -68,6 +70,7 @@ class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     provider: str
     charge: str
     refund: int = 0
+    by_rate: tuple[Taxed, ...] = ()
     place: int = 0
     at_ms: int = 0
     cancelled: tuple[int, ...] = ()
@@ -118,9 +121,15 @@ def causes(
             yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)
     for number, refund in refunds.items():
         before = refunds_before.get(number)
-        was_in, is_in = (one.state if one and one.state in _GIVEN else None for one in (before, refund))
-        for kind, state in ((DocumentKind.CORRECTION, was_in), (DocumentKind.CREDIT_NOTE, is_in)):
-            if state is not None and was_in is not is_in:
-                payment = payments[refund.attempt]
-                where = (OUTSIDE, "") if state is RefundState.SETTLED_OUTSIDE else (payment.provider, payment.charge)
-                yield Cause(kind, refund.order_id, refund.amount, *where, refund=number)
+        if before is not None and before.state is refund.state:
+            continue
+        for kind, one in ((DocumentKind.CORRECTION, before), (DocumentKind.CREDIT_NOTE, refund)):
+            if one is not None and one.state in _GIVEN:
+                yield Cause(kind, one.order_id, one.amount, *_way_of(one, payments[one.attempt]), number, one.by_rate)
+
+
+def _way_of(refund: Refund, payment: Payment) -> tuple[str, str]:
+    """Return the provider and the charge on whose books a refund is."""
+    if refund.state is RefundState.SETTLED_OUTSIDE:
+        return OUTSIDE, ""
+    return (credit.PROVIDER, "") if refund.to_credit else (payment.provider, payment.charge)

@@ -1,4 +1,4 @@
-"""What has happened to orders, by the time at which it happened. The statistics are made from this.
+"""The changes of orders and of their money, by time. The statistics are made from this.
 
 A change that pays or ends an order, or moves its money, writes a `Movement` at `orders/movement/{ms}/{order}/{n}`. That
 record never changes, so a later refund cannot change the day of its sale. The usual sale needs no record, because its

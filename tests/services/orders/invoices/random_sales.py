@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Seller
+from services.contracts.orders import RefundLine
 from services.contracts.prices import PriceMode, pieces_of, price_without
 from services.contracts.states import OrderState, RefundState
 from services.orders.invoices.contents import document_of
@@ -51,7 +52,15 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     documents: list[DocumentBody] = []
 
     def issue(kind: DocumentKind, amount: int, refund: Refund | None = None, cancelled: tuple[int, ...] = ()) -> None:
-        cause = Cause(kind, order.id, amount, "sandbox", "ch_1", refund.number if refund else 0, cancelled=cancelled)
+        cause = Cause(
+            kind,
+            order.id,
+            amount,
+            "sandbox",
+            "ch_1",
+            *((refund.number, refund.by_rate) if refund else (0, ())),
+            cancelled=cancelled,
+        )
         earlier = [one.summary for one in documents]
         document = document_of(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
         documents.append(DocumentBody(**asdict(document), buyer=buyer))
@@ -66,7 +75,10 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
             issue(DocumentKind.INVOICE, end - begin)
     if chance.random() < 0.7:
         piece = pieces_of(line, 0, 1)
-        refund = Refund(1, 1, 1, RefundState.SUCCEEDED, piece.gross, order.currency, "", "", 0, 0)  # BYRATE
+        named = (RefundLine(line.sku, 1, piece.gross),)
+        refund = Refund(
+            1, 1, 1, RefundState.SUCCEEDED, piece.gross, order.currency, "", "", 0, 0, lines=named, by_rate=(piece,)
+        )
         issue(DocumentKind.CREDIT_NOTE, refund.amount, refund)
         if chance.random() < 0.3:
             issue(DocumentKind.CORRECTION, refund.amount, refund)
