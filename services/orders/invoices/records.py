@@ -62,7 +62,7 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` has the cancelled
-    pieces of each line at that moment, and is empty if there were none. `by_rate` is that of the refund at that moment."""
+    pieces of each line at that moment, and is empty if there were none. `by_rate` is the refund's split then."""
 
     kind: DocumentKind
     order_id: int

@@ -88,7 +88,7 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
     path = f"/v1/orders/{order['id']}"
     await paid.paid(order)
     await paid.becomes(order, state="confirmed")
-    await paid.did(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"})
+    await paid.did(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"})
 
     async def has_both() -> bool:
         return len(await exported(paid)) == 2
@@ -108,7 +108,7 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
     ]
     assert sum(Decimal(row["gross"]) for row in rows) * 100 == charge.captured - charge.refunded
     xml = await (await paid.shop.orders.get(f"{path}/documents/2/xml", headers=paid.buyer.headers)).text()
-    assert ">1 × " in xml
+    assert f">{order['lines'][0]['name']}</ram:Content>" in xml
     assert ">381</ram:TypeCode>" in xml
     assert ">11.90</ram:GrandTotalAmount>" in xml
 
