@@ -96,7 +96,7 @@ def _file(reply: Reply, content_type: str, name: str) -> web.Response:
 
 
 PAGES: Final = [
-    Page(_DOCUMENT, show_document, Who.SIGNED_IN),
-    Page(f"{_DOCUMENT}/xml", download_xml, Who.SIGNED_IN),
+    Page(_DOCUMENT, show_document, Who.BUYER),
+    Page(f"{_DOCUMENT}/xml", download_xml, Who.BUYER),
     Page("/staff/invoices", show_documents, Who.STAFF, {"save": save_settings, "export": export}),
 ]

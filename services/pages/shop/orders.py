@@ -6,6 +6,7 @@ import asyncio
 from typing import Final
 
 from services.contracts.catalogue import ProductBody
+from services.contracts.invoices import Invoicing
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -29,12 +30,21 @@ async def show_order(visit: Visit) -> View:
     paths = (f"/v1/products/{line.sku}" for line in view.order.lines[:_PICTURES_MAX])
     found = await asyncio.gather(*(visit.orders.find(path, ProductBody) for path in paths))
     products = {product.sku: product for product in found if product is not None}
+    may_erase = view.is_of_guest and view.documents
+    invoicing = await visit.orders.find("/v1/invoicing", Invoicing) if may_erase else None
     ways = (
         await ways_to_pay(visit, view.order.total, view.order.currency, as_guest=view.is_of_guest)
         if view.action("pay")
         else []
     )
-    return View("shop/order.html", view=view, products=products, ways=ways, qr_picture=qr_picture(view.payment))
+    return View(
+        "shop/order.html",
+        view=view,
+        invoicing=invoicing,
+        products=products,
+        ways=ways,
+        qr_picture=qr_picture(view.payment),
+    )
 
 
 async def erase_contact(visit: Visit) -> None:
