@@ -29,8 +29,8 @@ from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment.api import FulfilmentEndpoints
-from services.orders.mails.sending import OrderMails
 from services.orders.invoices.api import InvoiceApi
+from services.orders.mails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
