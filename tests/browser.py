@@ -11,6 +11,7 @@ NO_CHROMIUM = "Chromium is not installed. On Debian: apt install chromium. Or na
 WIDE, NARROW = ViewportSize(width=1280, height=860), ViewportSize(width=360, height=740)
 # Otherwise Chromium keeps calling its maker's servers.
 QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
+QUIET += ["--disable-gpu", "--disable-software-rasterizer"]  # or it spends much time on imitating a graphics card
 
 
 def chromium() -> str | None:

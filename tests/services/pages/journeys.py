@@ -118,7 +118,7 @@ def fill_in_checkout(customer: Person, card: str) -> None:
     customer.press("Go to checkout")
     if not customer.page.locator("[name=address]").count():
         customer.type({"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"})
-        customer.page.get_by_label("Country", exact=True).select_option("DE")
+        customer.page.locator("[name=country]").select_option("DE")
     customer.choose_card(card)
 
 
@@ -126,13 +126,17 @@ def order(customer: Person) -> None:
     customer.press(re.compile("Order and pay"))
 
 
-def confirm_at_bank(customer: Person) -> None:
+def reach_bank(customer: Person) -> None:
     page = customer.page
     block_until(lambda: page.wait_for_load_state() or "/to-bank" not in page.url)
     if "/orders/" in page.url:  # the provider was slower than the checkout waits
-        customer.sees("main", "Confirm at your bank")
-        customer.press("Confirm at your bank")
+        customer.sees("main", "Pay in another way")
+        customer.press(re.compile("Confirm at your bank|Go on to the payment page"))
     expect(page.get_by_role("heading")).to_have_text("Sandbox bank")
+
+
+def confirm_at_bank(customer: Person) -> None:
+    reach_bank(customer)
     customer.press("Approve")
     customer.sees("#state", "Confirmed")
 

@@ -18,10 +18,16 @@ pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
 SALES_MAX = 5  # on a very busy machine, the pieces may be gone before the browser has pressed the button
-_LOADED_AXE = Axe("undefined")  # for a page that has its script already
+# Only the faults come back from the browser: the whole result of axe is large.
+RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
+  (found) => `${found.impact}: ${found.id} at ${found.nodes.slice(0, 3).map((node) => node.html)}`)"""
+FRAME = "[...document.querySelectorAll('body > :not(main, script)')].map((one) => one.innerText).join()"
+CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].filter(
+  (one) => one.checkVisibility() && one.innerText !== "Refresh").map((one) => one.innerText)"""
 # Marks the controls that a mouse can use. The mark goes when the control gets the focus and shows that.
-MARK_CONTROLS = """() => {
-  const controls = [...document.querySelectorAll("a, button, summary, input, select, textarea")].filter(
+MARK_CONTROLS = """(part) => {
+  if (part === "main") document.querySelector(part).focus();
+  const controls = [...document.querySelector(part).querySelectorAll("a, button, summary, input, select, textarea")].filter(
     (one) => one.checkVisibility() && !one.disabled && !(one.type === "radio" && !one.checked));
   window.unreached = new Set(controls);
   document.addEventListener("focusin", ({ target }) => {
@@ -81,6 +87,32 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
 
+def test_a_guest_buys_with_tax_shipping_and_a_coupon(shop: Running) -> None:
+    guest = Person(shop.window(java_script_enabled=False), has_script=False)
+    page = guest.page
+    journeys.find(guest, "demo-cup", 2)
+    guest.type({"Coupon": "welcome10"})
+    page.get_by_label("Deliver to").select_option("FR")
+    guest.press("Apply")
+    figures = page.locator("#sums").inner_text()
+    assert re.fullmatch(
+        r"Goods €25.00 Coupon WELCOME10 -€2.50 Shipping to France €[0-9.]+ Total €[0-9.]+ Includes 20 % tax €[0-9.]+",
+        " ".join(figures.split()),
+    )
+    guest.press("Go to checkout")
+    assert page.locator("#sums").inner_text() == figures
+    address = {"Full name": "Zoé", "Street": "1 rue Cler", "Postal code": "75007", "City": "Paris"}
+    guest.type({"Email": "zoe@example.com", **address})
+    guest.choose_card("Test payment page")
+    journeys.order(guest)
+    journeys.reach_bank(guest)
+    page.go_back()
+    guest.sees("#waits", "The order is not paid yet")
+    guest.press("Go on to the payment page")
+    journeys.confirm_at_bank(guest)
+    assert page.locator("#sums").inner_text().startswith(figures)
+
+
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
     page = shop.window()
     for _ in range(SALES_MAX):
@@ -100,6 +132,7 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
     window, plain = shop.window(), shop.window(java_script_enabled=False)
     answers: list[Response] = []
     faults: list[str] = []
+    frames: set[str] = set()
     window.on("response", lambda answer: answers.append(answer) if "/pictures/" not in answer.url else None)
     window.on("pageerror", lambda error: faults.append(str(error)))
     window.on(
@@ -115,38 +148,36 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
         answers.clear()
         window.goto(address)
         first_event = 0
-        if window.locator("script").count():
+        if window.evaluate("document.scripts.length"):  # any other page is the same without JavaScript
             expect(window.get_by_text("Live", exact=True)).to_be_visible()
             first_event = len(answers[0].body())  # the stream begins with the same page
+            plain.goto(address)
+            if plain.evaluate(CONTROLS) != window.evaluate(CONTROLS):
+                faults.append(f"{name} has other controls without JavaScript")
         weight = first_event + sum(len(answer.body()) for answer in answers[:2])
         if len(answers) > REQUESTS_MAX or weight >= BYTES_MAX:
             faults.append(f"{name} has {weight} bytes in {[answer.url for answer in answers]}")
-        plain.goto(address)
-        if controls_of(plain) != controls_of(window):
-            faults.append(f"{name} has other controls without JavaScript")
-        faults += [f"{name}: {fault}" for fault in faults_of(window)]
-        plain.goto("about:blank")
+        faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
     assert faults == []
 
 
-def controls_of(page: Page) -> list[str]:
-    names = page.locator("a[href], button, summary").filter(visible=True).all_inner_texts()
-    return [name for name in names if name != "Refresh"]
-
-
-def faults_of(page: Page) -> Iterator[str]:
-    """Open all forms of a page. Yield what the keyboard cannot reach, what does not fit, and what axe finds."""
+def faults_of(page: Page, frames: set[str]) -> Iterator[str]:
+    """Open all forms of a page. Yield what the keyboard cannot reach, what does not fit, and what axe finds.
+    `frames` has the words of the headers and footers through which the keyboard has gone already."""
+    frame = page.evaluate(FRAME)
+    part = "main" if frame in frames and page.evaluate("!!document.querySelector('main[tabindex]')") else "body"
+    frames.add(frame)
     page.evaluate("document.querySelectorAll('details').forEach((one) => one.open = true)")
-    for _ in range(page.evaluate(MARK_CONTROLS)):
+    for _ in range(page.evaluate(MARK_CONTROLS, part)):
         page.keyboard.press("Tab")
     for control in page.evaluate("[...window.unreached].map((one) => one.outerHTML)"):
         yield f"Tab does not reach {control}"
     # The dark colours and the narrow layout change only what these rules look at.
     again = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
-    for scheme, size, rules, axe in (("dark", NARROW, again, Axe()), ("light", WIDE, {}, _LOADED_AXE)):
+    page.evaluate(Axe().axe_script)
+    for scheme, size, rules in (("dark", NARROW, again), ("light", WIDE, {})):
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
         page.set_viewport_size(size)
         if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
             yield f"it is wider than {size['width']} pixels"
-        for found in axe.run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]:
-            yield f"{scheme}: {found['impact']}: {found['id']} at {[node['html'] for node in found['nodes']][:3]}"
+        yield from (f"{scheme}: {found}" for found in page.evaluate(RUN_AXE, rules))
