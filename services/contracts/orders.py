@@ -163,12 +163,14 @@ class OrderTotalBody(Struct, frozen=True):
 
 class StaffOrderBody(Struct, frozen=True):
     """An order with details for staff. `attention_codes` says why staff have to look at it, the oldest reason first.
-    `needs_attention` is the newest of these codes. `ship_to` is the delivery address."""
+    `needs_attention` is the newest of these codes. `ship_to` is the delivery address, and `contact` has all personal
+    data of the order."""
 
     order: OrderBody
     needs_attention: str | None
     attention_codes: tuple[str, ...]
     ship_to: PostalAddress | None
+    contact: ContactBody | None
 
 
 class PaymentFlow(StrEnum):

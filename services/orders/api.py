@@ -243,7 +243,7 @@ class OrderEndpoints:
     async def read_order_details(self, call: Call, id: Id) -> web.Response:
         """Read an order with its details for staff
 
-        These are the delivery address, and the codes for which staff have to look at the order.
+        These are the addresses, the email, and the codes for which staff have to look at the order.
         """
         record, address = await read_keys(self._store, (order_key(id), address_key(id)))
         if record is None:
@@ -251,7 +251,8 @@ class OrderEndpoints:
         order = decode_order(record.value)
         ship_to = await self._personal.decode(ShipTo, address.value) if address is not None else None
         codes = order.attention_codes
-        body = encode(StaffOrderBody(order_of(order), codes[-1] if codes else None, codes, _shown(ship_to)))
+        contact = _contact(id, ship_to) if ship_to is not None else None
+        body = encode(StaffOrderBody(order_of(order), codes[-1] if codes else None, codes, _shown(ship_to), contact))
         await self._audit.record_view(call.staff, order.user_id)
         # The address is a record of its own, so the ETag has both revisions.
         return tagged_response(call.request, body, record.mod_revision, revision_of(address))

@@ -86,13 +86,15 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Return this page's order. Only staff can read it `with_details`. Raises `Refusal`."""
     get, path = visit.orders.get, order_path(visit)
 
-    async def attention_codes() -> tuple[str, ...]:
-        return (await get(f"{path}/details", StaffOrderBody)).attention_codes if with_details else ()
+    async def details() -> tuple[ContactBody | None, tuple[str, ...]]:
+        if not with_details:
+            return await visit.orders.find(f"{path}/contact", ContactBody), ()
+        found = await get(f"{path}/details", StaffOrderBody)
+        return found.contact, found.attention_codes
 
-    overview, contact, codes, events = await asyncio.gather(
+    overview, (contact, codes), events = await asyncio.gather(
         get(f"{path}/overview", OverviewBody),
-        visit.orders.find(f"{path}/contact", ContactBody),
-        attention_codes(),
+        details(),
         get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
     )
     names = {line.sku: line.name for line in overview.order.lines}
