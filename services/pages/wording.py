@@ -138,7 +138,7 @@ PAYMENT_FLOWS: Final = {
     "transfer": N_("We ship when your money has arrived"),
     "on_delivery": N_("You pay the carrier"),
 }
-# What a country calls these parts of an address, by the names of google-i18n-address.
+# The labels of the postal code and the region, by their kinds in google-i18n-address.
 ADDRESS_LABELS: Final = {"zip": N_("ZIP code"), "state": N_("State or territory"), "province": N_("Province")}
 LINE_PROBLEMS: Final = {
     "product_unavailable": N_("This product is no longer for sale. Remove it."),

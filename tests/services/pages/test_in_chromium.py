@@ -27,7 +27,7 @@ CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].f
 # Marks the controls that a mouse can use. The mark goes when the control gets the focus and shows that.
 MARK_CONTROLS = """(part) => {
   if (part === "main") document.querySelector(part).focus();
-  const controls = [...document.querySelector(part).querySelectorAll("a, button, summary, input, select, textarea")].filter(
+  const controls = [...document.querySelectorAll(`${part} :is(a, button, summary, input, select, textarea)`)].filter(
     (one) => one.checkVisibility() && !one.disabled && !(one.type === "radio" && !one.checked));
   window.unreached = new Set(controls);
   document.addEventListener("focusin", ({ target }) => {
