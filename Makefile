@@ -8,7 +8,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices stripe mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "Every day"
@@ -30,6 +30,7 @@ help:
 	@echo "  make sim              simulated clusters under faults: SEEDS=1000 is a campaign, SEED=123 replays one and tells its story"
 	@echo "  make quotes           10,000 random quotes and their refunds against the rules in exact fractions (QUOTES=10000)"
 	@echo "  make invoices         the invoices and credit notes of 100 random sales against the schematron of EN 16931 (SALES=100)"
+	@echo "  make stripe           our adapter against a Stripe that others wrote, and by Stripe's OpenAPI file (needs Python 3.14 or micromamba)"
 	@echo "  make mutants          take the protections out one by one: which seed notices? Writes the table in docs/mutants.md"
 	@echo "  make mutation         small faults in the code that decides on money, stock and rights: which one does no test notice?"
 	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
@@ -149,6 +150,23 @@ quotes: $(VENV)/installed-to-test
 SALES ?= 100
 invoices: $(VENV)/installed-for-invoices
 	$(BIN)/python -m tests.services.orders.invoices.schematron $(SALES) $(or $(SEED),1)
+
+# The other Stripe needs Python 3.14, so it has an environment of its own. If there is no such Python, micromamba gets one.
+STRIPE_PYTHON ?= python3.14
+STRIPE_WORLD := build/stripe/venv
+$(STRIPE_WORLD)/installed: tests/stripe_world/requirements.txt
+	@echo "Installing a Stripe for tests into build/stripe"
+	@rm -rf build/stripe
+	@if $(STRIPE_PYTHON) -c '' 2> /dev/null; then $(STRIPE_PYTHON) -m venv $(STRIPE_WORLD); \
+	elif command -v micromamba > /dev/null; then \
+	    micromamba create -y -q -p "$(CURDIR)/build/stripe/python" -c conda-forge python=3.14 \
+	    && build/stripe/python/bin/python -m venv $(STRIPE_WORLD); \
+	else echo "Install Python 3.14 (STRIPE_PYTHON=... names it) or micromamba, then try again"; exit 1; fi
+	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(STRIPE_WORLD)/bin/python -m pip install -q -r $<
+	@touch $@
+
+stripe: $(VENV)/installed-to-test $(STRIPE_WORLD)/installed
+	STRIPE_WORLD=$(STRIPE_WORLD) $(BIN)/python -m pytest -q tests/stripe_world/checks.py
 
 mutants: $(VENV)/installed-to-test
 	@echo "python -m tests.simulation.report.mutation_table"

@@ -43,6 +43,7 @@ NAVIGATION = {
         "docs/invoices": "Invoices",
         "docs/store-credit": "Store credit",
         "docs/payments": "Payment providers",
+        "docs/stripe": "Stripe",
         "docs/site/providers": "Their interface",
         "docs/events": "Events",
         "docs/traces": "Traces",

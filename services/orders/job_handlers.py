@@ -28,7 +28,7 @@ import kvstore
 from kvstore import Again, Job, JobRun, Park
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
-from services.contracts.states import TAKEN, PaymentState, RefundState
+from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
 from services.orders.invoices.records import ISSUE_JOB
@@ -38,11 +38,15 @@ from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Payment
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.adapters.credit import StoreCredit
+from services.orders.payments.changes import CHANGES_JOB, read_changes
+from services.orders.payments.inbox import Inbox
 from services.orders.payments.loading import by_name
+from services.orders.payments.pace import Pace
 from services.orders.payments.provider import (
     Ability,
     Authorise,
     Capture,
+    Changes,
     Charge,
     Declined,
     Lookup,
@@ -112,11 +116,14 @@ log = structlog.get_logger("services.orders")
 
 
 class OrderJobs:
-    """The handlers of all jobs of the order service. One per worker process."""
+    """The handlers of all jobs of the order service. One per worker process. `share` returns the worker's part
+    of the queue, from 0 to 1."""
 
-    def __init__(self, store: kvstore.Client, *providers: Provider) -> None:
+    def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
         self._orders = OrderStore(store)
         self._providers = by_name(providers)
+        self._paces = {name: Pace(one.method.calls_per_s, share) for name, one in self._providers.items()}
+        self._inbox = Inbox(store)
         self.handlers: Final[dict[str, Handler]] = {
             PAYMENT_JOB: self.do_payment,
             REFUND_JOB: self.do_refund,
@@ -124,6 +131,7 @@ class OrderJobs:
             RECONCILE_JOB: partial(reconcile_page, store),
             ISSUE_JOB: partial(issue_documents, store),
             FORGET_BUYER: partial(forget_buyer, store),
+            CHANGES_JOB: self.do_changes,
             FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
         }
 
@@ -142,6 +150,12 @@ class OrderJobs:
         """Let an order expire."""
         await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
+    async def do_changes(self, run: JobRun) -> None:
+        """Read a page of a provider's events."""
+        if run.job.subject in self._paces:
+            await self._paces[run.job.subject].turn()
+        await read_changes(run, self._providers.get(run.job.subject), self._inbox)
+
     # --- payments -----------------------------------------------------------------------------------------------------
 
     async def do_payment(self, run: JobRun) -> None:
@@ -156,6 +170,9 @@ class OrderJobs:
             await run.finish()
             return
         join(found.order.trace)
+        if run.job.arguments.get("is_regular") and not self._wants_regular_poll(found, payment):
+            await run.finish()
+            return
         match payment.state:
             case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
                 await self._authorised(run, found, payment, await self._authorise(run, payment))
@@ -169,6 +186,15 @@ class OrderJobs:
                 await self._reconcile(run, order_id, attempt)
             case _:
                 await run.finish()
+
+    def _wants_regular_poll(self, found: FullOrder, payment: Payment) -> bool:
+        """Return whether a round of the reconciliation should ask about a payment. Customers who wait come first. If
+        the provider lists its events, only the orders that are still to be shipped are worth a call of their own."""
+        if payment.provider not in self._providers:
+            return True
+        is_listed = isinstance(self._providers[payment.provider], Changes)
+        is_needed = found.order.state is OrderState.CONFIRMED or not is_listed
+        return is_needed and not self._paces[payment.provider].is_crowded
 
     async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:
         """Find out whether money moved at the provider without the shop. The order must not change between the read of
@@ -280,10 +306,10 @@ class OrderJobs:
     async def _void(self, run: JobRun, payment: Payment) -> None:
         taken: Charge | None = None
         request = Void(key=payment.request_key, charge=payment.charge)
-        result = await self._result_of(run, payment, self._provider(payment).void, request, _lookup(payment))
+        result = last = await self._result_of(run, payment, self._provider(payment).void, request, _lookup(payment))
         if isinstance(result, ProviderRefused):
             # Perhaps there is nothing to void: the customer refused the payment, or somebody captured it.
-            found = await self._present_result(payment)
+            found = last = await self._present_result(payment)
             if isinstance(found, Succeeded) and found.charge.captured:
                 taken = found.charge
             elif not (isinstance(found, Declined) or (isinstance(found, Succeeded) and found.charge.is_voided)):
@@ -299,7 +325,7 @@ class OrderJobs:
             if taken is not None:
                 payment_rules.captured(draft, payment.attempt, taken)
             else:
-                payment_rules.voided(draft, payment.attempt)
+                payment_rules.voided(draft, payment.attempt, last.charge.id if isinstance(last, Succeeded) else "")
 
         await self._orders.finish(run, payment.order_id, decide)
 
@@ -407,6 +433,7 @@ class OrderJobs:
     ) -> Result | ProviderRefused:
         """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
         provider gives no usable answer, or if the same request may succeed later."""
+        await self._paces[payment.provider].turn()
         try:
             with call(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)
@@ -422,9 +449,11 @@ class OrderJobs:
 
     async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
         """Return the present result of a request, or None if the provider has none. Raises `Again`."""
+        provider = self._provider(payment)
+        await self._paces[payment.provider].turn()
         try:
             with call("provider find", {}):
-                return await self._provider(payment).find(lookup, traceparent=traceparent() or None)
+                return await provider.find(lookup, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._unknown(payment) from error
 

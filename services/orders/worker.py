@@ -20,7 +20,9 @@ from prometheus_client import CollectorRegistry
 
 import kvstore
 from services.orders.job_handlers import PARK_REASONS, OrderJobs
+from services.orders.payments.changes import begin_changes
 from services.orders.payments.loading import OpenProvider
+from services.orders.payments.provider import Provider
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.shared.store.clocks import clock_compared, until_clock_is_right
 from services.shared.store.connecting import connect_service
@@ -64,7 +66,8 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
         aiohttp.ClientSession(connector=outgoing(limit=0), cookie_jar=aiohttp.DummyCookieJar()) as session,
         AsyncExitStack() as stack,
     ):
-        jobs = OrderJobs(store, *(open_provider(session) for open_provider in providers))
+        opened = [open_provider(session) for open_provider in providers]
+        jobs: OrderJobs = OrderJobs(store, *opened, share=lambda: worker.share)
         registry = CollectorRegistry()
         metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL})
         worker = Worker(store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
@@ -72,7 +75,7 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
         working = asyncio.create_task(_run(store, worker))
-        beginning = asyncio.create_task(_begin_rounds(store))
+        beginning = asyncio.create_task(_begin_rounds(store, opened))
 
         def stop() -> None:
             app[STATE].stopping = True
@@ -94,11 +97,12 @@ async def _run(store: kvstore.Client, worker: Worker) -> None:
     await worker.run()
 
 
-async def _begin_rounds(store: kvstore.Client) -> None:
+async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) -> None:
     """Begin the reconciliation of payments. If the store is away, wait for it."""
     while True:
         try:
             await begin_rounds(store)
+            await begin_changes(store, providers)
         except kvstore.KvError as error:
             log.warning("the reconciliation of payments waits for the store", code=error.code)
             await asyncio.sleep(PAUSE_S)

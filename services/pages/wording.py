@@ -113,6 +113,7 @@ JOB_KINDS: Final = {
     "expire": N_("End an unpaid order"),
     "forget-customer": N_("Remove an erased customer from the orders"),
     "reconcile": N_("Compare payments with the provider's books"),
+    "changes": N_("Compare payments with the provider's books"),
     "users.forget-activity": N_("Remove the activity of an erased customer"),
     "users.mail": N_("Send a mail"),
 }

@@ -114,6 +114,13 @@ class Worker:
         return self._dispatcher is not None
 
     @property
+    def share(self) -> float:
+        """The part of the queue's partitions that this worker has, from 0 to 1. Multiply a limit for all workers with
+        it, to get the limit for this one."""
+        owned = 0 if self._dispatcher is None else len(self._dispatcher.partitions)
+        return owned / len(self._queue.partition_prefixes)
+
+    @property
     def oldest_due_ms(self) -> int | None:
         """Since when the oldest job that this worker has begun is due, in milliseconds since 1970, or None.
 

@@ -20,33 +20,30 @@ import kvstore
 from services.contracts import credit
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, CaptureMode, PaymentBody, PaymentMethodBody, RefundBody, RefundLine
-from services.contracts.states import AT_THE_PROVIDER, IN_FLIGHT, LIVE, RefundState
+from services.contracts.states import AT_THE_PROVIDER
 from services.orders.catalogue.records import Sku
 from services.orders.catalogue.search import Currency
 from services.orders.order.bodies import part_body
 from services.orders.order.contacts import network_number
-from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, Draft, payment_subject
+from services.orders.order.draft import PAYMENT_JOB, Draft, payment_subject
 from services.orders.order.order_store import OrderStore, may_see
-from services.orders.order.records import InboxMark, Payment, Refund, decode_payment, decode_refund, inbox_key, part_key
+from services.orders.order.records import Payment, Refund, part_key
 from services.orders.payments import payment_rules
+from services.orders.payments.inbox import Inbox
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.provider import (
     AMOUNT_MAX,
     InvalidWebhook,
     News,
-    Operation,
     ProviderUnknown,
-    WebhookEvent,
-    parts_of_key,
 )
 from services.orders.payments.results import WAIT_MAX_S, PaymentResults
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
-from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
 from services.shared.web.client_addresses import client_address
@@ -54,11 +51,7 @@ from services.shared.web.endpoints import Access, Call, Query, get, post
 from services.shared.web.etags import client_has, etag, tagged_response
 from services.shared.web.in_flight import read_body
 from services.shared.web.tokens import Caller
-from services.shared.work import jobs
 
-# Providers send a webhook again for up to three days. A month also helps to find out later what was received.
-INBOX_KEPT_S: Final = 30 * 24 * 3600.0
-_INBOX_LEASE_FILLS_S: Final = 24 * 3600.0
 # If a webhook that repeats an answer is older than this, the provider or the shop was away. Then the request's job may
 # be in a long pause, or parked.
 _ANSWER_FRESH_MS: Final = 30_000
@@ -336,9 +329,8 @@ class PaymentEndpoints:
 
 class WebhookEndpoints:
     def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
-        self._store = store
+        self._inbox = Inbox(store)
         self._methods = methods
-        self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
 
     @post(
         "/v1/webhooks/{provider}",
@@ -365,34 +357,7 @@ class WebhookEndpoints:
             raise Problem("provider_unavailable", "The event could not be checked now: send it again") from None
         for event in webhook.events:
             if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
-                await self._take(provider, event)
+                await self._inbox.take(provider, event)
         if webhook.body:
             return web.Response(status=webhook.status, body=webhook.body, content_type="text/plain")
         return web.Response(status=webhook.status)
-
-    async def _take(self, provider: str, event: WebhookEvent) -> None:
-        """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
-        restore, the store may not know the event's request. Then the worker compares the charge with the payment."""
-        order_id, attempt, name, count = parts_of_key(event.key)
-        is_refund = name is Operation.REFUND
-        number = count if is_refund else attempt
-        key = inbox_key(provider, event.id)
-        mark, part = await read_keys(
-            self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
-        )
-        kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
-        if part is not None and is_refund:
-            kind, subject = REFUND_JOB, payment_subject(order_id, number)
-            state = decode_refund(part.value).state
-            may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
-            is_stored = state is not RefundState.PENDING and not may_fail
-        elif part is not None:
-            payment = decode_payment(part.value)
-            is_known = name == Operation.AUTHORISE or event.key == payment.request_key
-            may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
-            is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
-        if mark is not None or (is_stored and event.news is not News.CHANGE):
-            return
-        job = jobs.put(Service.ORDERS, kind, subject, once=True)
-        received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
-        await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])

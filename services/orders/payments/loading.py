@@ -30,6 +30,7 @@ BUILT_IN: Final[dict[str, str]] = {
     "bank_transfer": "by_hand:open_bank_transfer",
     "cash_on_delivery": "by_hand:open_cash_on_delivery",
     "store_credit": "credit:open_store_credit",
+    "stripe": "stripe:open_stripe",
 }
 SANDBOX_METHODS: Final = {method.name: method for method in (CARD, PAGE, QR_CODE)}
 

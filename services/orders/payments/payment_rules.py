@@ -600,10 +600,11 @@ def hold_lost(draft: Draft, attempt: int) -> None:
     settle(draft)
 
 
-def voided(draft: Draft, attempt: int) -> None:
-    """The void has succeeded: the provider no longer holds the amount."""
+def voided(draft: Draft, attempt: int, charge: str = "") -> None:
+    """The void has succeeded: the provider no longer holds the amount. `charge` is the provider's id of it. That may be
+    a new one, if the customer has paid on the provider's page meanwhile."""
     payment = draft.find(Payment, attempt)
-    draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION)
+    draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION, charge=payment.charge and (charge or payment.charge))
     if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_by_hand:
         draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_MS)
     draft.set(authorised=0)

@@ -70,6 +70,7 @@ class Method(Struct, frozen=True, kw_only=True):
     - `least`, `most`: the smallest and the largest amount of a payment, by currency. "" stands for all others.
     - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
     - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
+    - `calls_per_s`: all workers together call the adapter at most this often. 0 means no limit.
     - `same_books`: the names of all providers that use the same account, if there are several. For the auditor.
     """
 
@@ -82,6 +83,7 @@ class Method(Struct, frozen=True, kw_only=True):
     most: Mapping[str, int] = {}
     keys_kept_ms: int = 0
     pay_within_ms: int = 0
+    calls_per_s: float = 0
     same_books: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
@@ -423,6 +425,22 @@ class Provider(Protocol):
         Raises `InvalidWebhook`, and `ProviderUnknown` if the provider has to send it again later."""
 
 
+class ChangesPage(Struct, frozen=True):
+    """Some events. If `after` is not empty, more pages follow: ask with it."""
+
+    events: tuple[WebhookEvent, ...]
+    after: str = ""
+
+
+@runtime_checkable
+class Changes(Protocol):
+    """A provider that can list its events. Then the shop finds a lost webhook without asking about each payment."""
+
+    async def changes(self, since_ms: int, after: str = "") -> ChangesPage:
+        """Return a page of the events of `News.CHANGE` since a time, in milliseconds since 1970. They have the same ids
+        as in webhooks. Raises `ProviderUnknown`."""
+
+
 class ChargeEntry(Struct, frozen=True):
     """A charge with the key of the request that created it. `user_id` is its customer, if the provider knows that."""
 
@@ -445,8 +463,9 @@ class RefundEntry(Struct, frozen=True):
 
 @runtime_checkable
 class Books(Protocol):
-    """Everything on the provider's books, for the auditor. Lists come oldest first, in pages of at most `LIST_MAX`.
-    `after` is the id of the last entry of the page before. An empty page is the end. Raises `ProviderUnknown`."""
+    """Everything on the provider's books, for the auditor. Lists come in the order of time, forwards or backwards, in
+    pages of at most `LIST_MAX`. `after` is the id of the last entry of the page before. An empty page is the end.
+    Raises `ProviderUnknown`."""
 
     @property
     def method(self) -> Method: ...

@@ -9,7 +9,7 @@ page of orders, and writes a job for each order's payment, as a webhook does. Th
 pause, or at the end of a round, an hour after the round began.
 
 So the number of requests to the provider has a limit, however many orders there are. With more orders, a round only
-takes longer.
+takes longer. A provider that lists its events does not depend on that: see `changes.py`.
 """
 
 from __future__ import annotations

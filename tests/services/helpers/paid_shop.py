@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -61,6 +62,7 @@ class PaidShop:
         with_credit: bool = False,
         declined_cards: int = 0,
         mailer: Mailer | None = None,
+        others: Sequence[OpenProvider] = (),
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
@@ -69,7 +71,7 @@ class PaidShop:
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s, self._mailer = 2.0, mailer
         self._declined_cards = declined_cards
-        self._others: list[OpenProvider] = []
+        self._others: list[OpenProvider] = list(others)
         if all_methods:
             self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
             self._others += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]

@@ -1,0 +1,63 @@
+"""Finds the events whose webhooks were lost, at the providers that can list them (`Changes`).
+
+Each such provider has one durable job that never ends. A run reads one page of events, and takes each one as if its
+webhook had come. So the cost follows the number of changes, and not the number of orders.
+
+The job knows the time from which it has to read. If the provider is away, that time stays. If the store is restored
+from a backup, the time goes back with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import structlog
+
+import kvstore
+from kvstore import JobRun
+from services.orders.payments.inbox import Inbox
+from services.orders.payments.provider import Changes, Provider, ProviderUnknown
+from services.orders.payments.reconciliation_rounds import BEGUN
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+
+CHANGES_JOB: Final = "changes"  # its subject is the name of the provider
+# Goods are seldom packed sooner after a change, and it costs only 288 requests a day.
+EVERY_MS: Final = 300_000
+# Each reading begins this long before the last one began: clocks differ, and an event may appear late in the list.
+OVERLAP_MS: Final = 600_000
+
+log = structlog.get_logger("services.orders")
+
+
+async def begin_changes(store: kvstore.Client, providers: Iterable[Provider]) -> None:
+    """Write the job of each provider that lists its events, if that was never done. Call it when a worker starts."""
+    for name in (one.method.name for one in providers if isinstance(one, Changes)):
+        begun = BEGUN + b"/" + name.encode()
+        await store.txn(compare=[kvstore.absent(begun)], success=[kvstore.Put(begun, b""), _job(name, 0, since_ms=0)])
+
+
+async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
+    """Do one run of `CHANGES_JOB`. `provider` is None if this worker does not have it."""
+    name, arguments, now = run.job.subject, run.job.arguments, now_ms()
+    since_ms, began_ms = int(arguments["since_ms"]), int(arguments.get("began_ms", now))
+    following = _job(name, EVERY_MS, since_ms=since_ms)  # after a failure, all pages are read again
+    if isinstance(provider, Changes):
+        try:
+            page = await provider.changes(since_ms, str(arguments.get("after", "")))
+        except ProviderUnknown as error:
+            log.warning("the provider's events could not be read", provider=name, code=error.code, detail=error.detail)
+        else:
+            for event in page.events:
+                await inbox.take(name, event)
+            if page.after:
+                following = _job(name, 0, since_ms=since_ms, began_ms=began_ms, after=page.after)
+            else:
+                following = _job(name, EVERY_MS, since_ms=began_ms - OVERLAP_MS)
+    await run.finish(success=[following])
+
+
+def _job(name: str, after_ms: int, **arguments: Any) -> kvstore.Put:
+    return jobs.put(Service.ORDERS, CHANGES_JOB, name, due_ms=now_ms() + after_ms, traceparent="", **arguments)

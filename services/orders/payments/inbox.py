@@ -1,0 +1,55 @@
+"""Takes the events of payment providers: each one once, whether it comes by a webhook or from the provider's list."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import kvstore
+from services.contracts.states import IN_FLIGHT, LIVE, RefundState
+from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
+from services.orders.order.records import InboxMark, decode_payment, decode_refund, inbox_key, part_key
+from services.orders.payments.provider import News, Operation, WebhookEvent, parts_of_key
+from services.shared.store.ids import now_ms
+from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, read_keys
+from services.shared.work import jobs
+
+# Providers send a webhook again for up to three days. A month also helps to find out later what was received.
+INBOX_KEPT_S: Final = 30 * 24 * 3600.0
+_INBOX_LEASE_FILLS_S: Final = 24 * 3600.0
+
+
+class Inbox:
+    """One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
+
+    async def take(self, provider: str, event: WebhookEvent) -> None:
+        """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
+        restore, the store may not know the event's request. Then the worker compares the charge with the payment."""
+        order_id, attempt, name, count = parts_of_key(event.key)
+        is_refund = name is Operation.REFUND
+        number = count if is_refund else attempt
+        key = inbox_key(provider, event.id)
+        mark, part = await read_keys(
+            self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
+        )
+        kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
+        if part is not None and is_refund:
+            kind, subject = REFUND_JOB, payment_subject(order_id, number)
+            state = decode_refund(part.value).state
+            may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
+            is_stored = state is not RefundState.PENDING and not may_fail
+        elif part is not None:
+            payment = decode_payment(part.value)
+            is_known = name == Operation.AUTHORISE or event.key == payment.request_key
+            may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
+            is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
+        if mark is not None or (is_stored and event.news is not News.CHANGE):
+            return
+        job = jobs.put(Service.ORDERS, kind, subject, once=True)
+        received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
+        await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])
