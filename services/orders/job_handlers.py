@@ -422,6 +422,7 @@ class OrderJobs:
             found = await self._find(payment, lookup)
             if found is not None:
                 return found
+        await self._paces[payment.provider].turn()
         result = await self._ask(payment, send, request)
         # After a refused capture or void, the caller looks at the whole charge.
         if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
@@ -433,7 +434,6 @@ class OrderJobs:
     ) -> Result | ProviderRefused:
         """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
         provider gives no usable answer, or if the same request may succeed later."""
-        await self._paces[payment.provider].turn()
         try:
             with call(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)
