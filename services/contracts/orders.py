@@ -365,7 +365,8 @@ class ShippingHold(StrEnum):
 class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
     moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
-    and those of a bank transfer or of cash."""
+    and those of a bank transfer or of cash. Send `version` as `If-Match` with a command. Then the command is refused if
+    somebody has changed the order since."""
 
     order: OrderBody
     payments: list[PaymentBody]
@@ -376,6 +377,7 @@ class OverviewBody(Struct, frozen=True):
     shipping_hold: ShippingHold | None
     owed_refunds: tuple[int, ...]
     has_documents: bool
+    version: str
 
 
 class NoteBody(Struct, frozen=True):

@@ -59,6 +59,7 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
         shipping_hold=_shipping_hold(trials, is_staff=is_staff),
         owed_refunds=owed,
         has_documents=found.order.documents > 0,
+        version=found.order.version,
     )
 
 

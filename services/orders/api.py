@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
 from msgspec import UNSET, Meta
@@ -68,7 +68,7 @@ from services.shared.store.records import body_of, encode, read_keys, revision_o
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
 from services.shared.web.client_addresses import client_address
-from services.shared.web.endpoints import Access, Call, EventStream, get, post
+from services.shared.web.endpoints import Access, Call, Condition, EventStream, get, post
 from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.web.tokens import Role
@@ -83,16 +83,21 @@ _OF_PLACING: Final = (
 
 
 class CancelInput(RequestBody, frozen=True):
-    """Why the order is cancelled."""
+    """Why the order is cancelled. Its pieces can be sold again, except those that staff name in `written_off`."""
 
     reason: Text
+    written_off: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
 
 
 class CancelLinesInput(RequestBody, frozen=True):
-    """The pieces to cancel, and why."""
+    """The pieces to cancel, and why. `restocked` are those of them that can be sold again; the others are written
+    off."""
+
+    bytes_max: ClassVar[int] = LINES_MAX * 512  # it names each line twice, perhaps with indentation
 
     lines: LineItems
     reason: Text
+    restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
 
 
 def line_items(draft: Draft, lines: tuple[LineItemInput, ...]) -> tuple[LineItem, ...]:
@@ -227,7 +232,8 @@ class OrderEndpoints:
         """Read an order with its parts, and the actions that it allows
 
         A client can offer exactly these actions, and need not know the rules. Customers get their own actions, and
-        staff get all. If the order changes meanwhile, the command is still refused.
+        staff get all. Send `version` as `If-Match` with the command. Then it is refused if somebody has changed the
+        order meanwhile.
         """
         found = await self._orders.read_for(call.caller, id)
         return json_response(encode(overview_of(found, now_ms(), is_staff=call.caller.is_staff)))
@@ -258,7 +264,12 @@ class OrderEndpoints:
         return tagged_response(call.request, body, record.mod_revision, revision_of(address))
 
     @post(
-        "/v1/orders/{id}/cancel", {200: OrderBody}, access=Access.SIGNED_IN, idempotent=True, problems=("order_state",)
+        "/v1/orders/{id}/cancel",
+        {200: OrderBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state", "not_in_order", "forbidden"),
     )
     async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Answer:
         """Cancel an order
@@ -266,13 +277,20 @@ class OrderEndpoints:
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
         `cancelling`.
         """
-        return await self._orders.change(call.command, call.caller, id, cancellation_rules.cancel, body.reason)
+        if body.written_off and not call.caller.is_staff:
+            raise Problem("forbidden", "Only staff may write goods off")
+
+        def cancel(draft: Draft) -> None:
+            cancellation_rules.cancel(draft, body.reason, line_items(draft, body.written_off))
+
+        return await self._orders.change(call.command, call.caller, id, cancel)
 
     @post(
         "/v1/orders/{id}/cancel-lines",
         {200: OrderBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "not_in_order", "too_many_refunds"),
     )
     async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Answer:
@@ -282,7 +300,8 @@ class OrderEndpoints:
         """
 
         def cancel(draft: Draft) -> None:
-            cancellation_rules.cancel_lines(draft, line_items(draft, body.lines), body.reason)
+            restocked = line_items(draft, body.restocked)
+            cancellation_rules.cancel_lines(draft, line_items(draft, body.lines), body.reason, restocked)
 
         return await self._orders.change(call.command, call.caller, id, cancel)
 
@@ -303,6 +322,7 @@ class OrderEndpoints:
         {200: PostalAddress},
         access=Access.SIGNED_IN,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "country_fixed"),
     )
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Answer:
@@ -362,6 +382,7 @@ class OrderEndpoints:
         {200: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state",),
     )
     async def erase_contact(self, call: Call, id: Id) -> Answer:
@@ -378,7 +399,9 @@ class OrderEndpoints:
             await forget_notes(self._store, [id])
         return answer
 
-    @post("/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True)
+    @post(
+        "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED
+    )
     async def attend_order(self, call: Call, id: Id) -> Answer:
         """Mark an order as attended
 
@@ -386,7 +409,13 @@ class OrderEndpoints:
         """
         return await self._orders.change(call.command, call.caller, id, Draft.mark_attended)
 
-    @post("/v1/orders/{id}/attended/{code}", {200: OrderBody}, access=Access.STAFF, idempotent=True)
+    @post(
+        "/v1/orders/{id}/attended/{code}",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.OFFERED,
+    )
     async def attend_order_code(self, call: Call, id: Id, code: AttentionCode) -> Answer:
         """Remove one code for which an order needs attention
 

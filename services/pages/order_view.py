@@ -92,8 +92,9 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         found = await get(f"{path}/details", StaffOrderBody)
         return found.contact, found.attention_codes
 
-    overview, (contact, codes), events = await asyncio.gather(
-        get(f"{path}/overview", OverviewBody),
+    # The overview comes first. So the address that staff see is never older than the version in their forms.
+    overview = await get(f"{path}/overview", OverviewBody)
+    (contact, codes), events = await asyncio.gather(
         details(),
         get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
     )
@@ -116,7 +117,8 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
 
 
 async def cancel_order(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/cancel"), {"reason": visit.text("reason")})
+    body = {"reason": visit.text("reason"), "written_off": visit.pieces("written_off", may_be_none=True)}
+    await visit.command(order_path(visit, "/cancel"), body)
     visit.say(N_("The order is being cancelled."))
 
 

@@ -224,8 +224,15 @@ class Visit:
         return secrets.token_urlsafe(16)
 
     async def command(self, path: str, body: Any = None) -> Reply:
-        """Send an idempotent command to the order service, with the key of the form. Raises `Refusal`."""
-        return await self.orders.send("POST", path, body, headers={"Idempotency-Key": self.header_value("key")})
+        """Send an idempotent command to the order service, with the key of the form. If the form names the version of
+        the order that its page showed, the command counts only for that version. Raises `Refusal`."""
+        headers = {"Idempotency-Key": self.header_value("key")}
+        if "seen" in self.form:
+            headers["If-Match"] = self.header_value("seen")
+        try:
+            return await self.orders.send("POST", path, body, headers=headers)
+        except Refusal as refusal:
+            raise Refusal("order_changed", 412) if refusal.code == "precondition_failed" else refusal from None
 
     def text(self, name: str) -> str:
         """Return a field without the spaces around it, or an empty text. Browsers end lines with two characters."""

@@ -194,6 +194,10 @@ REFUSALS: Final = {
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
     "body_too_large": N_("This is too large. A picture may have at most 8 MiB."),
     "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture of at most 25 megapixels."),
+    "order_changed": N_(
+        "The order has changed since you opened it, so nothing was done. Check it as it is now, and send the form"
+        " again."
+    ),
     "refund_unclear": N_("Choose one: products and shipping costs, or goodwill, or all that is left."),
     "precondition_failed": N_("Somebody else has changed this meanwhile. Open the page again to see that change."),
     "idempotency_key_reused": _OUTDATED,

@@ -22,7 +22,7 @@ from services.shared.store.ids import Id
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import Name, RequestBody, Text
-from services.shared.web.endpoints import Access, Call, get, post
+from services.shared.web.endpoints import Access, Call, Condition, get, post
 from services.shared.web.etags import tagged_response
 
 
@@ -84,6 +84,7 @@ class FulfilmentEndpoints:
         {201: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "not_in_order", "not_paid", "no_delivery_address", "insufficient_stock"),
     )
     async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Answer:
@@ -114,6 +115,7 @@ class FulfilmentEndpoints:
         {200: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state",),
     )
     async def deliver_shipment(self, call: Call, id: Id, number: Number) -> Answer:
@@ -125,6 +127,7 @@ class FulfilmentEndpoints:
         {200: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "not_in_order"),
     )
     async def lose_shipment(self, call: Call, id: Id, number: Number, body: LossInput) -> Answer:
@@ -144,6 +147,7 @@ class FulfilmentEndpoints:
         {200: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "not_in_order"),
     )
     async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Answer:
@@ -162,6 +166,7 @@ class FulfilmentEndpoints:
         {201: ReturnBody},
         access=Access.SIGNED_IN,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "not_in_order"),
     )
     async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Answer:
@@ -188,6 +193,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state",),
     )
     async def approve_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
@@ -204,6 +210,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state",),
     )
     async def reject_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
@@ -217,6 +224,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
     )
     async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Answer:
@@ -237,6 +245,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state",),
     )
     async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:

@@ -16,30 +16,44 @@ from services.orders.payments.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem
 
 
-def cancel(draft: Draft, reason: str) -> None:
-    """Cancel the whole order. Raises `Problem` `order_state`, also if part of the order is shipped."""
+def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) -> None:
+    """Cancel the whole order. Its pieces go back on hand, except those that are `written_off`: they are broken or
+    missing. Raises `Problem`: `order_state`, also if part of the order is shipped; `not_in_order`, `invalid_body`."""
     if any(line.shipped for line in draft.order.lines):
         raise Problem("order_state", "Part of the order is shipped: cancel the other lines, or return the goods")
     draft.advance(OrderEvent.CANCEL, reason=reason)
     draft.set(cancel_reason=reason)
+    changed = []
+    for line, quantity in checked(draft, written_off, lambda line: line.held, "are in the shop", "written_off"):
+        draft.take_from_stock(line.sku, quantity)
+        changed.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
+    draft.set_lines(changed)
     for payment in (draft.waiting_payment, draft.live_payment):
         if payment is not None:
             payment_rules.withdraw(draft, payment)
     settle(draft)
 
 
-def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str) -> None:
-    """Cancel unshipped pieces of a confirmed order, because they cannot be delivered. Their price is refunded. If the
-    order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be shipped
-    nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
+def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restocked: tuple[LineItem, ...] = ()) -> None:
+    """Cancel unshipped pieces of a confirmed order, because they cannot be delivered. Their price is refunded.
+    `restocked` are those of them that can be sold again; the others are written off.
+
+    If the order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be
+    shipped nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     overpaid_before = overpaid(draft)
     not_captured = max(0, draft.order.owed - draft.order.captured)
     changed, pieces = [], []
-    for line, quantity in checked(draft, items, lambda line: line.open, "are still to be shipped"):
-        unheld = min(quantity, line.unheld)  # first the pieces without stock: there may be none to replace them
-        draft.give_back_stock(line.sku, quantity - unheld)
+    goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
+    # The pieces without stock are cancelled first: there may be none to replace them.
+    held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
+    back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
+    sellable = {line.sku: quantity for line, quantity in back}
+    for line, quantity in goods:
+        unheld = quantity - held[line.sku]
+        draft.take_from_stock(line.sku, held[line.sku])
+        draft.restock(line.sku, sellable.get(line.sku, 0))
         uncharged = min(not_captured, pieces_of(line, line.cancelled, quantity).gross)
         not_captured -= uncharged
         pieces.append(RefundLine(line.sku, quantity, 0, is_cancelled=True))
@@ -49,6 +63,7 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str) -> None
                 cancelled=line.cancelled + quantity,
                 unheld=line.unheld - unheld,
                 uncharged=line.uncharged + uncharged,
+                written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
             )
         )
     draft.set_lines(changed)

@@ -326,13 +326,8 @@ class Draft:
         return {line.sku.lower(): place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
-        """Take pieces out of the order's reserved or allocated stock: they are shipped."""
+        """Take pieces out of the order's reserved or allocated stock: they are shipped, or written off."""
         self._stock[sku][_HELD[self.order.stock]] -= quantity
-
-    def give_back_stock(self, sku: str, quantity: int) -> None:
-        """Move pieces from the order's reserved or allocated stock back to the stock on hand."""
-        self.take_from_stock(sku, quantity)
-        self.restock(sku, quantity)
 
     def restock(self, sku: str, quantity: int) -> None:
         """Add pieces that came back to the stock on hand."""
@@ -379,6 +374,8 @@ class Draft:
         if self.order.forget_by_ms and not self.order.is_under_way:
             self.forget_address()
         order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
+        if self._actor or order.refunded != before.refunded or order.needs_attention != before.needs_attention:
+            order = replace(order, changes=order.changes + 1)
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
         writes: list[kvstore.Operation] = [
             kvstore.Add(key_of(sku), delta, min=0)

@@ -103,11 +103,14 @@ class OrderStore:
     ) -> Answer:
         """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
         draft, or refuses with `Problem`. If it returns a part of the order, that is the answer, otherwise the order.
-        Raises `Problem`, also `not_found` as `read_for` does."""
+        Raises `Problem`, also `not_found` as `read_for` does, and `precondition_failed` if the request's `If-Match`
+        names an older version of the order."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self.read_for(caller, order_id)
             tracing.join(found.order.trace)
+            if command.check is not None:
+                command.check(found.revision, found.order.version)
             draft = Draft(found, now_ms(), caller.user_id)
             changed = decide(draft, *arguments, **options)
             answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)

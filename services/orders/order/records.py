@@ -74,7 +74,9 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `shipped`: pieces that are on their way or delivered.
     - `delivered`: pieces that arrived.
     - `returning`: pieces in an open return. `returned`: pieces that came back.
-    - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost.
+    - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost, or because they
+      were written off when the whole order was cancelled.
+    - `written_off`: pieces that broke or went missing in the shop, and were cancelled. They have left the stock.
     - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
     """
 
@@ -93,6 +95,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     rate: int = 0
     tax: int = 0
     uncharged: int = 0
+    written_off: int = 0
 
     @property
     def open(self) -> int:
@@ -118,6 +121,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `quote`: how `total` came about. It never changes.
     - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
+    - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
+      change of the refunded money or of the attention codes. The expected answer to a capture or refund does not count.
     - `stock`: the number in which the stock of the unshipped pieces counts.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
@@ -168,6 +173,12 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     coupon_limit: int = 0
     is_invoiced: bool = False
     documents: int = 0
+    changes: int = 0
+
+    @property
+    def version(self) -> str:
+        """The value for `If-Match` that allows a command only until the next of these `changes`."""
+        return f'"v{self.changes}"'
 
     @property
     def is_first_paying(self) -> bool:

@@ -47,7 +47,7 @@ from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
 from services.shared.web.client_addresses import client_address
-from services.shared.web.endpoints import Access, Call, Query, get, post
+from services.shared.web.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.web.etags import client_has, etag, tagged_response
 from services.shared.web.in_flight import read_body
 from services.shared.web.tokens import Caller
@@ -246,6 +246,7 @@ class PaymentEndpoints:
         {200: PaymentBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "amount_too_large"),
     )
     async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Answer:
@@ -257,6 +258,7 @@ class PaymentEndpoints:
         {200: PaymentBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state", "total_changed"),
     )
     async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
@@ -273,6 +275,7 @@ class PaymentEndpoints:
         {201: RefundBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=(
             "order_state",
             "not_in_order",
@@ -303,6 +306,7 @@ class PaymentEndpoints:
         {200: RefundBody},
         access=Access.STAFF,
         idempotent=True,
+        condition=Condition.OFFERED,
         problems=("order_state",),
     )
     async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Answer:

@@ -93,6 +93,7 @@ async def show_order(visit: Visit) -> View:
     return View(
         "staff/order.html",
         view=view,
+        seen=view.version,
         notes=notes,
         customer=customer,
         has_credit=not is_guest(order.user_id) and any(one.provider == credit.PROVIDER for one in methods),
@@ -162,7 +163,9 @@ async def take_back(visit: Visit) -> None:
 
 
 async def cancel_lines(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/cancel-lines"), {"lines": visit.pieces(), "reason": visit.text("reason")})
+    restocked = visit.pieces("restocked", may_be_none=True)
+    body = {"lines": visit.pieces(), "restocked": restocked, "reason": visit.text("reason")}
+    await visit.command(order_path(visit, "/cancel-lines"), body)
     visit.say(N_("The pieces are cancelled."))
 
 

@@ -9,7 +9,8 @@ function update(old, fresh) {
     if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
     return;
   }
-  if (old.hasAttribute("data-keep")) return;
+  // `data-fixed` is the version of an order that a form is for. Staff may not be looking while the page changes.
+  if (old.hasAttribute("data-keep") || old.hasAttribute("data-fixed")) return;
   for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
     const value = fresh.getAttribute(name);
     if (name === "open" || value === old.getAttribute(name)) continue;

@@ -44,6 +44,7 @@ from services.shared.store.leases import forget_lost
 from services.shared.web.answers import NOTES, command_response
 from services.shared.web.bodies import BodyReader, RequestBody, field_error
 from services.shared.web.client_addresses import client_address, counted_client, origin_of
+from services.shared.web.etags import check_match
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, Tokens
 from services.shared.web.uploads import Upload, UploadReader
@@ -314,6 +315,7 @@ class Api:
         uploads = UploadReader(declared.upload) if declared.upload is not None else None
         all_problems = declared.all_problems
         allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
+        has_condition = declared.condition is not Condition.NONE
         adds = allowance is not None and declared.method not in ("GET", "DELETE")
         target = _target_of(declared.path)
 
@@ -365,6 +367,8 @@ class Api:
                         call._command = await commands.new(
                             scope, body, request.path, request[NOTES].request_id, call.staff_if_any
                         )
+                        if has_condition:
+                            call._command.check = partial(check_match, request)
                     answered = await handler(call, **arguments)
                     if not isinstance(answered, Answer):
                         return answered

@@ -46,8 +46,9 @@ def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.R
     return web.Response(body=body, content_type="application/json", headers=headers)
 
 
-def check_match(request: web.Request, revision: int) -> None:
-    """Check the conditions of a write against the record's `revision`; 0 means that there is no record.
+def check_match(request: web.Request, revision: int, also: str = "") -> None:
+    """Check the conditions of a write against the record's `revision`; 0 means that there is no record. `also` is a
+    second ETag of the record as it is now.
 
     `If-Match: "7"` allows the write at revision 7, `If-Match: *` if the record exists, and `If-None-Match: *` if it
     does not. The caller has to compare the same revision again in its transaction. Raises `Problem`:
@@ -60,7 +61,7 @@ def check_match(request: web.Request, revision: int) -> None:
     if if_none_match is None and if_match is not None and _IF_MATCH.match(if_match):
         # A weak tag never matches in a write (RFC 9110, 13.1.1).
         tags = [tag for weak, tag in _TAG.findall(if_match) if not weak]
-        holds = revision > 0 and (if_match == "*" or etag(revision) in tags)
+        holds = revision > 0 and (if_match == "*" or etag(revision) in tags or also in tags)
     elif "If-Match" not in request.headers and if_none_match == "*":
         holds = revision == 0
     else:

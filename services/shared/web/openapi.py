@@ -287,7 +287,7 @@ def _answer_headers(declared: Endpoint, status: int) -> list[str]:
     names = ["X-Request-Id", "RateLimit-Policy", "RateLimit"]
     if 304 in declared.answers:
         names.append("ETag")
-    elif declared.condition is not Condition.NONE and status != 204:
+    elif declared.condition is not Condition.NONE and status != 204 and not declared.idempotent:
         names.append("ETagOfChange")
     if status == 201:
         names.append("Location")

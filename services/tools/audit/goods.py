@@ -72,10 +72,14 @@ def line_shipped(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_unheld")
 def line_unheld(case: Case) -> Iterator[Difference]:
-    """Pieces of a line may wait without reserved stock (unheld) only if as many were lost with a shipment."""
+    """Pieces of a line may wait without reserved stock (unheld) only if as many were lost with a shipment, or
+    written off with a cancelled order. Only cancelled pieces are written off."""
     lost = summed(one.lines if one.state in FAILED else one.missing for one in case.shipments)
     for line in case.order.lines:
-        if line.unheld > lost[line.sku]:
+        is_ended = case.order.state in ("cancelling", "cancelled")
+        if not 0 <= line.written_off <= line.cancelled + (line.unheld if is_ended else 0):
+            yield Difference(case.key, f"only cancelled pieces of {line.sku} written off", line.written_off)
+        if line.unheld > lost[line.sku] + (line.written_off if is_ended else 0):
             yield Difference(case.key, f"at most {lost[line.sku]} of {line.sku} unheld", line.unheld)
 
 

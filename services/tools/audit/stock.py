@@ -39,6 +39,7 @@ class Promised:
         """Add the goods of one order."""
         for line in case.order.lines:
             held = line.quantity - line.cancelled - line.shipped - line.unheld
+            self.shipped[line.sku] += line.written_off
             if case.order.stock == "reserved":
                 self.reserved[line.sku] += held
             elif case.order.stock == "allocated":
@@ -74,8 +75,8 @@ class ProductStock(Struct):
 
 @PRODUCT_CHECKS("stock_balance")
 def stock_balance(stock: ProductStock) -> Iterator[Difference]:
-    """For each product, on_hand + reserved + allocated + shipped − restocked is the sum of its adjustments. Lost goods
-    count as shipped."""
+    """For each product, on_hand + reserved + allocated + shipped − restocked is the sum of its adjustments. Goods that
+    were lost or written off count as shipped."""
     found = stock.on_hand + stock.reserved + stock.allocated + stock.shipped - stock.restocked
     if found != stock.adjusted:
         yield Difference(stock.key("on_hand"), f"a sum of {stock.adjusted}", found)

@@ -127,7 +127,7 @@ class Account:
     ) -> Answer:
         """Send a request to the order service. Raises `Refused`, `GaveUp`, `Broken`."""
         token = await self.token()
-        more["headers"] = self._headers
+        more["headers"] = self._headers | more.get("headers", {})
         try:
             return await self._orders.send(
                 method, template, *parts, token=token, allowed=(*allowed, *_SIGNED_OUT), **more
@@ -140,10 +140,12 @@ class Account:
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
 
     async def do(
-        self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = ()
+        self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = ""
     ) -> Answer:
-        """Send a command with POST. The service carries it out once, even if it has to be sent again."""
-        return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed)
+        """Send a command with POST. The service carries it out once, even if it has to be sent again. `seen` is the
+        version of the order that the command is for."""
+        headers = {"If-Match": seen} if seen else {}
+        return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
 
     async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:
         """Return the stream of an order's events after number `after`."""

@@ -34,6 +34,7 @@ _OVERTAKEN: Final = (
     "invalid_body",
     "too_many_refunds",
     "customer_erased",
+    "precondition_failed",
 )
 COUPON_TWICE: Final = "HOT-TWICE"  # for each customer
 COUPON_SCARCE: Final = "HOT-SCARCE"
@@ -183,7 +184,8 @@ class Staff:
             cursor = f"&starting_after={page['next_cursor']}"
 
     async def _pack(self, listed: Any) -> None:
-        order = (await self._account.ask("GET", "/v1/orders/{}", listed["id"])).body  # the list may be old
+        overview = await self._overview(listed["id"])  # the list may be old
+        order = overview["order"]
         if order["state"] != "confirmed":
             return
         paid = order["payment_status"]
@@ -193,8 +195,11 @@ class Staff:
             await self._take_cash(order["id"])
         elif paid == "none":
             return
+        elif overview["shipping_hold"] == "refunded":
+            rests = ((one["sku"], one["quantity"] - one["shipped"] - one["cancelled"]) for one in order["lines"])
+            await self._give_up(order["id"], [{"sku": sku, "quantity": rest} for sku, rest in rests if rest])
         elif order["fulfilment_status"] in ("none", "partial"):
-            await self._ship(order)
+            await self._ship(order, overview["version"])
         if order["fulfilment_status"] in ("shipped", "partial"):
             await self._deliver(order["id"])
 
@@ -214,10 +219,12 @@ class Staff:
             )
 
     async def _actions(self, order_id: int, name: str) -> list[Any]:
-        overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order_id)).body
-        return [action for action in overview["actions"] if action["name"] == name]
+        return [action for action in (await self._overview(order_id))["actions"] if action["name"] == name]
 
-    async def _ship(self, order: Any) -> None:
+    async def _overview(self, order_id: int) -> Any:
+        return (await self._account.ask("GET", "/v1/orders/{}/overview", order_id)).body
+
+    async def _ship(self, order: Any, seen: str) -> None:
         lines = []
         for line in order["lines"]:
             rest = line["quantity"] - line["shipped"] - line["cancelled"]
@@ -227,12 +234,18 @@ class Staff:
             return
         if self._happens(0.03):
             body = {"lines": lines[:1], "reason": "fell off the shelf"}
-            await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body)
+            if self._happens(0.5):
+                body = {"lines": lines[:1], "restocked": lines[:1], "reason": "not wanted any more"}
+            # Pieces of a lost parcel cannot be restocked.
+            allowed: tuple[str, ...] = (*_OVERTAKEN, "not_in_order")
+            await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, seen=seen)
             return
         body = {"lines": lines, "carrier": "Post", "tracking": f"P{self._chance.getrandbits(32):08X}"}
         allowed = (*_OVERTAKEN, _NO_ADDRESS, _SOLD_OUT)
         try:
-            await self._change("shipment", "/v1/orders/{}/shipments", order["id"], body=body, allowed=allowed)
+            await self._change(
+                "shipment", "/v1/orders/{}/shipments", order["id"], body=body, allowed=allowed, seen=seen
+            )
         except Refused as refused:
             if refused.code == _SOLD_OUT:  # there is nothing left to replace the goods of a lost parcel
                 await self._give_up(order["id"], lines)
@@ -269,8 +282,7 @@ class Staff:
             path = f"/v1/orders/{{}}/shipments/{{}}/{ending}"
             await self._change("shipment", path, order_id, shipment["number"], body=body)
         if self._happens(0.1):
-            body = {"amount": self._chance.randint(1, 300), "reason": "it came late"}
-            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
+            await self._refund(order_id)
         if self._happens(0.15):
             await self._refund_to_credit(order_id)
 
@@ -284,6 +296,23 @@ class Staff:
             body = {"reason": "it was the wrong colour", "to_credit": True}
             await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
             self._tally.outcomes["(refunds to store credit)"] += 1
+
+    async def _refund(self, order_id: int) -> None:
+        """Refund a piece, a part of a line's price, shipping costs, or goodwill."""
+        overview = await self._overview(order_id)
+        for action in overview["actions"]:
+            if action["name"] != "refund":
+                continue
+            amount = self._chance.randint(1, 300)
+            bodies: list[dict[str, Any]] = [{"amount": amount, "reason": "it came late"}]
+            if "shipping" in action:
+                bodies.append({"shipping": action["shipping"], "reason": "it came very late"})
+            for line in action.get("lines", ()):
+                bodies.append({"lines": [{"sku": line["sku"], "amount": amount}], "reason": "a scratch"})
+                if line["quantity"]:
+                    bodies.append({"lines": [{**line, "quantity": 1}], "reason": "it came broken"})
+            body = self._chance.choice(bodies)
+            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body, seen=overview["version"])
 
     async def _attend(self, order: Any) -> None:
         details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
@@ -338,9 +367,11 @@ class Staff:
             self._ledger.saw(note, known, (kind, number), part["state"])
         return part
 
-    async def _do(self, template: str, *parts: object, body: Any = None, allowed: tuple[str, ...] = _OVERTAKEN) -> Any:
+    async def _do(
+        self, template: str, *parts: object, body: Any = None, allowed: tuple[str, ...] = _OVERTAKEN, seen: str = ""
+    ) -> Any:
         key = f"{self._chance.getrandbits(128):032x}"
-        return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed)).body
+        return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed, seen=seen)).body
 
     async def _tried(self, work: Awaitable[None]) -> None:
         """Do a piece of work. If it fails, count that and continue with other work. Errors of the services were counted

@@ -149,6 +149,11 @@ async def given_twice_though_not_given_back(it: Damaged) -> str:
     return await it.set(it.part("payment", "in parts"), given_twice=1)
 
 
+@damage("line_unheld")
+async def written_off_though_not_cancelled(it: Damaged) -> str:
+    return await it.line("returned", written_off=1)
+
+
 @damage("refund_split")
 async def a_refund_without_its_tax(it: Damaged) -> str:
     return await it.set(it.part("refund", "returned"), by_rate=[])

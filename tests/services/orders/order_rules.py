@@ -233,19 +233,22 @@ class OrderRules(RuleBasedStateMachine):
         if self.command(lambda draft: payment_rules.settle_outside(draft, number, "by transfer")):
             assert self.order.refunded == before.refunded + self.full_order().refunds[number].amount <= before.captured
 
-    @rule(really=st.integers(0, 3))
-    def cancel(self, really: int) -> None:
+    @rule(really=st.integers(0, 3), is_broken=st.booleans())
+    def cancel(self, really: int, is_broken: bool = False) -> None:
         if really:  # seldom, because it ends most of what could happen
             return
         before = self.order
-        if self.command(lambda draft: cancellation_rules.cancel(draft, "no")):
+        if self.command(
+            lambda draft: cancellation_rules.cancel(draft, "no", (LineItem("cup", 1),) if is_broken else ())
+        ):
             assert not any(line.shipped for line in before.lines)
             assert self.order.state in (OrderState.CANCELLING, OrderState.CANCELLED)
 
-    @rule(sku=st.sampled_from(SKUS), count=quantity)
-    def cancel_line(self, sku: str, count: int) -> None:
+    @rule(sku=st.sampled_from(SKUS), count=quantity, restocked=st.integers(0, 2))
+    def cancel_line(self, sku: str, count: int, restocked: int = 0) -> None:
         before = self.full_order()
-        if self.command(lambda draft: cancellation_rules.cancel_lines(draft, (LineItem(sku, count),), "gone")):
+        back = (LineItem(sku, restocked),) if restocked else ()
+        if self.command(lambda draft: cancellation_rules.cancel_lines(draft, (LineItem(sku, count),), "gone", back)):
             self.no_more_went_back_than_they_still_had(before, {sku: count})
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:

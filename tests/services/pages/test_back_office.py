@@ -64,6 +64,20 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
 
 
+async def test_a_form_counts_only_for_the_order_that_its_page_showed(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    order = await paid.placed()
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await staff.open(f"/staff/orders/{order['id']}")
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "in another tab"})
+    await staff.submit("refund", {"reduction:cup": "5", "reason": "a scratch"}, 412)
+    assert "The order has changed" in staff.text("[role=alert]")
+    await staff.submit("refund")
+    assert "€5.00" in staff.text("#refund-2")
+    assert (await paid.get(f"/v1/orders/{order['id']}/refunds"))[1]["lines"][0]["sku"] == "cup"
+
+
 async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages) -> None:
     customer, staff = (
         await (await pages.customer("ada@example.com")).buy({"cup": 1}, "tok_refund_fails"),

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from services.contracts.orders import CaptureMode, RefundLine
+from services.contracts.orders import CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode, Taxed, by_rate, whole_line
+from services.orders.fulfilment import fulfilment_rules
+from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft
 from services.orders.order.records import OrderLine
 from services.orders.payments import payment_rules
@@ -57,7 +60,7 @@ def deliver_all(rules: OrderRules) -> None:
 
 def send_back(rules: OrderRules, sku: str, count: int = 1) -> None:
     rules.ask_to_return(sku, count, is_accepted=True)
-    rules.receive(rules.order.returns, None, None, None)
+    rules.command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), None, ""))
 
 
 def given_back(rules: OrderRules) -> tuple[Taxed, ...]:
@@ -102,7 +105,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
                 case "return":
                     send_back(rules, sku)
                 case "cancel":
-                    rules.cancel_line(sku, 1)
+                    rules.command(partial(cancellation_rules.cancel_lines, items=(LineItem(sku, 1),), reason=""))
                 case "fail":
                     rules.a_refund_fails_later(amount % 4 + 1)
                 case "settle":
