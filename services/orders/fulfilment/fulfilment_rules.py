@@ -265,7 +265,7 @@ def receive_return(
 
     `received` are the pieces that arrived, or None if all arrived. `restocked` are those that can be sold again; the
     others are scrapped. `refund_amount` is the amount to refund. If it is None, the price of the pieces is refunded,
-    less earlier refunds for them (`refund_parts.py`). What is beyond that is goodwill. The return stays open while some
+    less earlier refunds for them (`refund_parts.py`). Any further money is goodwill. The return stays open while some
     pieces have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
     `amount_too_large`, `too_many_refunds`."""
     approved = draft.find(Return, number)

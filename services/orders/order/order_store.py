@@ -109,8 +109,8 @@ class OrderStore:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self.read_for(caller, order_id)
             tracing.join(found.order.trace)
-            if command.check is not None:
-                command.check(found.revision, found.order.version)
+            if command.check_match is not None:
+                command.check_match(found.revision, found.order.version)
             draft = Draft(found, now_ms(), caller.user_id)
             changed = decide(draft, *arguments, **options)
             answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)

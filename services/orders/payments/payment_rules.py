@@ -282,9 +282,9 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
     """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
     `amount_too_large`.
 
-    This does not limit the number of refunds. Those that follow from an answer of the provider or from a cancellation
-    cannot be refused. There is at most one for each capture and for each line, and one for the cancellation of the
-    order."""
+    This does not limit the number of refunds. A refund that follows from an answer of the provider or from a
+    cancellation cannot be refused. There is at most one for each capture and for each line, and one for the
+    cancellation of the order."""
     order = draft.order
     rests = {payment.attempt: payment.captured - payment.refunded for payment in draft.payments.values()}
     attempt = max((attempt for attempt, rest in rests.items() if rest >= (amount or 1)), default=0)

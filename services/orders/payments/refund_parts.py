@@ -1,4 +1,4 @@
-"""What a refund is for, and how much tax it gives back. These functions change nothing.
+"""The purpose of a refund, and the tax that it gives back. These functions change nothing.
 
 Example: a lamp costs 100 and a bulb 20. Staff refund 30 for a scratch, and name the lamp. If the bulb comes back, 20
 are refunded. If the lamp comes back, 70 are refunded.

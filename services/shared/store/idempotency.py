@@ -115,7 +115,7 @@ class IdempotentRequest:
     """One command of one caller. If it is refused, the problem names `path` and `request_id`. `staff` is None if a
     customer sent it."""
 
-    __slots__ = ("_audit", "_digest", "_lease", "_path", "_personal", "_request_id", "check", "key", "staff")
+    __slots__ = ("_audit", "_digest", "_lease", "_path", "_personal", "_request_id", "check_match", "key", "staff")
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class IdempotentRequest:
     ) -> None:
         self.key = key
         self.staff = staff
-        self.check: Callable[[int, str], None] | None = None
+        self.check_match: Callable[[int, str], None] | None = None
         """If the endpoint offers `If-Match`, this is `etags.check_match` for the request."""
         self._audit = audit
         self._digest = digest

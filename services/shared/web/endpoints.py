@@ -368,7 +368,7 @@ class Api:
                             scope, body, request.path, request[NOTES].request_id, call.staff_if_any
                         )
                         if has_condition:
-                            call._command.check = partial(check_match, request)
+                            call._command.check_match = partial(check_match, request)
                     answered = await handler(call, **arguments)
                     if not isinstance(answered, Answer):
                         return answered

@@ -105,6 +105,8 @@ class OrderStory(Transcript):
             self.refusal(problem)
         self._tell(*before, _STAFF.user_id)
 
+    check_match = None  # the story stands for a command without `If-Match`
+
     async def run(self, store: _Store, prepare: Prepare) -> Answer:
         attempt = await prepare(())
         for position, one in enumerate(attempt.success):

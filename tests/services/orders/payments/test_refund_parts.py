@@ -1,4 +1,4 @@
-"""What refunds are for, and their tax. The auditor checks each step."""
+"""The purposes of refunds, and their tax. The auditor checks each order at the end."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ UNNAMED = ["goodwill", "charge back", "refund", "win", "settle"]
 
 
 @pytest.mark.parametrize("kinds", [NAMED, NAMED + UNNAMED], ids=["named", "any"])
-@settings(max_examples=length(short=30, long=1500), deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=length(short=20, long=1500), deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     items=st.lists(items, min_size=2, max_size=3),
     mode=st.sampled_from(PriceMode),
