@@ -3,7 +3,7 @@
 1. Register a customer, sign in, stock a product, place an order.
 2. Kill the store's leader. Meanwhile read the order, and place another one. Wait until the killed node is back.
 3. Show the life of an order from a cart to a return (`order_life.py`).
-4. If there are pages, load test products for them.
+4. If there are pages, load test products for them, and sell to a guest (`guest_sale.py`).
 5. Run the auditor over the records of both services.
 
 The demo can run again on the same data: each run registers a new customer, and gives the staff account a new random
@@ -22,6 +22,7 @@ import sys
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -36,12 +37,13 @@ from services.pages.demo.local_cluster import DemoFailed, LocalCluster, dev_stor
 from services.shared.local_shop import EXAMPLES, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
+from services.tools.demo.guest_sale import invoice_of, sell_to_guest
 from services.tools.demo.order_life import OrderLife, post, stock_of
 from services.tools.demo.report import Report, Step
 from services.tools.rights import EXAMPLES_PREFIX, PROGRAMS
 from services.tools.seed.drawings import picture_for
 from services.tools.shoppers.accounts import Account
-from services.tools.shoppers.client import Broken, GaveUp, ServiceClient
+from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from services.tools.shoppers.tally import Tally
 
 _READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
@@ -131,7 +133,7 @@ async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, p
         await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
         if pages_url:
             report.say(f"\n[bold]The pages are open:  {escape(pages_url)}[/]    The demo now fills the shop.\n")
-        return await scenario.run(users_url, orders_url, psp_url, bool(pages_url))
+        return await scenario.run(users_url, orders_url, psp_url, pages_url)
 
 
 class _Scenario:
@@ -174,7 +176,7 @@ class _Scenario:
         """Return the variables that name both stores, with these access keys."""
         return {"KVSTORE_URL": self._of_orders.url(orders_key), "KVSTORE_USERS_URL": self._of_users.url(users_key)}
 
-    async def run(self, users_url: str, orders_url: str, psp_url: str, has_pages: bool) -> str:
+    async def run(self, users_url: str, orders_url: str, psp_url: str, pages_url: str) -> str:
         """Run the steps. Return the password of the staff account."""
         report, chance, tally = self._report, Random(), Tally()
         users, orders = (
@@ -223,15 +225,29 @@ class _Scenario:
                 raise DemoFailed(f"the stock was {before}. After orders for three cups it is {now}")
             step.detail = f"{now['on_hand']} on hand, {now['reserved']} reserved: two orders with three cups"
         await OrderLife(report, customer, staff, SKU, PRICE).run()
-        if has_pages:
+        if pages_url:
             with report.step("load test products") as step:
                 await _run("seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
                 await _draw_cup(self._session, orders_url, await staff.token())
                 step.detail = f"{_PRODUCTS} products with pictures"
+            await self._sell_to_guest(orders, pages_url)
         with report.step("audit both services") as step:
             step.detail = await _audit(psp_url, self._urls("audit", "audit"))
         self._tell_how_to_go_on(users_url, orders_url, email, password, first["id"])
         return staff_password
+
+    async def _sell_to_guest(self, orders: ServiceClient, pages_url: str) -> None:
+        report = self._report
+        with report.step("sell to a guest") as step:
+            sale = await sell_to_guest(orders, SKU)
+            quote = sale.order.quote
+            step.detail = f"{sale.order.total} cents, with tax {quote.tax}, shipping {quote.shipping_price}, coupon -{quote.discount}"
+        with suppress(Refused):  # a shop from an earlier run may write no invoices
+            await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
+            with report.step("write the invoice") as step:
+                step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
+        report.say("  [dim]the guest's link to the order and its invoice:[/]")
+        report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
         report, statistics = self._report, self._report.statistics
