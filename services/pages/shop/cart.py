@@ -111,7 +111,7 @@ async def update(visit: Visit) -> str | None:
     held = _held(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
     wanted = {sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", held[sku]) for sku in held}
-    accepted = set() if goes_on or visit.text("remove") else changed
+    accepted = set() if visit.text("then") or visit.text("remove") else changed
     removed = {sku: 0 for sku, quantity in wanted.items() if not quantity}
     others = {sku: count for sku, count in wanted.items() if count and (count != held[sku] or sku in accepted)}
     for quantities in filter(None, (removed, others)):  # a refusal must not keep a removed product

@@ -241,13 +241,15 @@ class _Scenario:
         with report.step("sell to a guest") as step:
             sale = await sell_to_guest(orders, SKU)
             quote = sale.order.quote
-            step.detail = f"{sale.order.total} cents, with tax {quote.tax}, shipping {quote.shipping_price}, coupon -{quote.discount}"
+            step.detail = f"{sale.order.total} cents: tax {quote.tax}, shipping {quote.shipping_price}"
+            step.detail += f", coupon {quote.coupon} -{quote.discount}" if quote.coupon else ""
         with suppress(Refused):  # a shop from an earlier run may write no invoices
             await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
             with report.step("write the invoice") as step:
                 step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
-        report.say("  [dim]the guest's link to the order and its invoice:[/]")
+        report.say("  [dim]the guest's link to the order and its invoice, and the mails:[/]")
         report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
+        report.plain(f"  {pages_url}/demo/mails")
 
     async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
         report, statistics = self._report, self._report.statistics

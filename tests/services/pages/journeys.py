@@ -114,11 +114,14 @@ def find(customer: Person, words: str, pieces: int) -> None:
     customer.press("Add to cart")
 
 
+def _type_address(customer: Person) -> None:
+    customer.type({"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"})
+
+
 def fill_in_checkout(customer: Person, card: str) -> None:
     customer.press("Go to checkout")
     if not customer.page.locator("[name=address]").count():
-        customer.type({"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"})
-        customer.page.locator("[name=country]").select_option("DE")
+        _type_address(customer)
     customer.choose_card(card)
 
 
@@ -189,6 +192,17 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     staff.press("Mark as delivered")
     return_one_piece(customer)
     returning = customer.page.url.rpartition("/")[2]
+    invoice = str(customer.page.locator("#documents a").first.get_attribute("href"))
+    guest = Person(shop.window())
+    find(guest, "towel", 1)
+    guest.page.goto("/checkout")
+    guest.type({"Email": "ada@example.com"})
+    _type_address(guest)
+    guest.choose_card("QR code")
+    order(guest)
+    guest.sees("main", "Scan this code")
+    guests_order = guest.page.url.removeprefix(shop.url)
+    find(guest, "towel", 1)
     addresses = {}
     for name, card in (("paid", "Pays at once"), ("unpaid", "declines"), ("bank", "3-D Secure")):
         find(customer, "kettle", 1)
@@ -202,7 +216,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     customer.page.goto("/account/addresses")
     address = str(customer.page.get_by_role("link", name="Edit").get_attribute("href"))
     account = str(staff.page.locator("#customer a").get_attribute("href"))
-    for person in (customer, staff):
+    for person in (customer, staff, guest):
         person.page.goto("about:blank")  # ends their streams
     of_guest = {
         "shop": "/", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in", "register": "/register",
@@ -212,7 +226,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     of_customer = {
         "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returning}", "unpaid-order": addresses["unpaid"],
         "account": "/account", "addresses": "/account/addresses", "address": address, "settings": "/account/settings",
-        "data": "/account/data", "credit": "/account/credit",
+        "data": "/account/data", "invoice": invoice, "credit": "/account/credit",
     }  # fmt: skip
     of_staff = {
         "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returning}",
@@ -221,8 +235,9 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE",
-        "demo": "/demo",
+        "demo": "/demo", "mails": "/demo/mails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip
-    groups = ((None, of_guest), (customer, of_customer), (staff, of_staff))
+    of_buyer = {"guest-checkout": "/checkout", "guest-order": guests_order}
+    groups = ((None, of_guest), (customer, of_customer), (guest, of_buyer), (staff, of_staff))
     return {name: (person, path) for person, group in groups for name, path in group.items()}

@@ -10,6 +10,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Response, expect
 
 from tests.browser import NARROW, NO_CHROMIUM, WIDE, chromium
+from tests.patience import block_until
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import Running, running
@@ -87,7 +88,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
 
-def test_a_guest_buys_with_tax_shipping_and_a_coupon(shop: Running) -> None:
+def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_mails(shop: Running) -> None:
     guest = Person(shop.window(java_script_enabled=False), has_script=False)
     page = guest.page
     journeys.find(guest, "demo-cup", 2)
@@ -111,6 +112,17 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon(shop: Running) -> None:
     guest.press("Go on to the payment page")
     journeys.confirm_at_bank(guest)
     assert page.locator("#sums").inner_text().startswith(figures)
+    heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
+
+    elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # it has no cookie of the guest
+    mail = elsewhere.page.locator("article", has_text=f"{heading} is paid")
+    block_until(lambda: elsewhere.page.goto("/demo/mails?to=zoe@example.com") and mail.count())
+    assert total in mail.inner_text()
+    mail.locator("a[href*='token=']").first.click()
+    elsewhere.sees("main", "Invoice 0")
+    elsewhere.press(re.compile("Invoice 0"))
+    assert total in elsewhere.page.locator("#lines tfoot").inner_text()
+    assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
 
 
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
