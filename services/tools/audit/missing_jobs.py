@@ -13,6 +13,7 @@ import msgspec
 
 import kvstore
 from services.orders.job_handlers import PARK_REASONS
+from services.orders.payments.changes import CHANGES_JOB
 from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB, ROUNDS
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
@@ -89,6 +90,10 @@ async def check_rounds(view: View, jobs: DurableJobs) -> None:
     for state in ROUNDS:
         if begun != [None] and not jobs.has(RECONCILE_JOB, state):
             view.findings.add(FORGOTTEN_RECONCILIATION, BEGUN, f"a job {RECONCILE_JOB}/{state}", "none")
+    async for record in view.scan(BEGUN + b"/"):
+        provider = record.key[len(BEGUN) + 1 :].decode(errors="replace")
+        if not jobs.has(CHANGES_JOB, provider):
+            view.findings.add(FORGOTTEN_RECONCILIATION, record.key, f"a job {CHANGES_JOB}/{provider}", "none")
 
 
 async def read_jobs(view: View) -> DurableJobs:

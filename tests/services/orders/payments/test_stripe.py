@@ -187,3 +187,5 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
         fake.page_size = 100
         report = await audit(store, fake.provider())
         assert (report.violations, report.checked["charges on the books"]) == ([], 3)
+        await store.put(b"orders/reconcile/begun/other", b"")
+        assert (await audit(store)).counts == {"forgotten_reconciliation": 1}
