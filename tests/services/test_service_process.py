@@ -215,6 +215,7 @@ async def test_create_staff(tmp_path: Path) -> None:
             "users", "--port=0", "--orders-url=", "--endpoints", cluster.endpoints, USERS_MASTER_KEY="another" * 5
         )
         assert (code, "[wrong_master_key]" in output) == (1, True), output
-        for option, value in (("--mail-templates", "/no/such/thing"), ("--trusted-proxy", "nowhere")):
-            code, output = await command("users", "--endpoints", cluster.endpoints, option, value)
-            assert (code, value.partition(":")[0] in output) == (1, True), output
+        code, output = await command("users", "--endpoints", cluster.endpoints, "--trusted-proxy", "nowhere")
+        assert (code, "nowhere" in output) == (1, True), output
+        code, output = await command("users", "--endpoints", cluster.endpoints, MAIL_URL="smtp://mail.example")
+        assert (code, "[bad_mail_url]" in output) == (1, True), output
