@@ -152,6 +152,8 @@ services:
       - users:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
+      MAIL_URL: ${MAIL_URL:-}  # docs/mails.md
+      SHOP_URL: ${SHOP_URL:-}
     networks:
       default: {ipv4_address: 172.30.74.3}
     command: >
@@ -169,6 +171,8 @@ services:
       - orders:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
+      MAIL_URL: ${MAIL_URL:-}  # docs/mails.md
+      SHOP_URL: ${SHOP_URL:-}
       SANDBOX_PSP_URL: http://psp:8003
       PAYMENT_PROVIDERS: sandbox store_credit
       STORE_CREDIT_URL: http://users:8001

@@ -22,6 +22,7 @@ from services.orders.order.draft import ATTENTION_CODES_MAX
 from services.orders.payments import reconciliation_rules
 from services.orders.payments.loading import load_providers
 from services.orders.payments.provider import Provider
+from services.shared.mail import mailers
 from services.shared.web.app import operators_app
 from services.shared.web.tokens import Role
 from services.shared.work.worker import Worker
@@ -158,6 +159,9 @@ def _reason_codes() -> Iterator[str]:
     yield from (
         job_handlers.VOID_REFUSED,
         job_handlers.PROVIDER_REFUSED,
+        mailers.MAILER_FAILED,
+        mailers.MAIL_REFUSED,
+        mailers.TEMPLATE_FAILED,
         Worker.INTERNAL,
         Worker.STORE_REFUSED,
         Worker.UNKNOWN_KIND,
