@@ -38,6 +38,7 @@ TREE = "working tree"
 _WORKLOADS = {
     "sale": (sale.WORKLOAD, sale.BUYERS, ""),
     "sale-priced": (side.PRICED_SALES, sale.BUYERS, ""),
+    "sale-documents": (side.SALES_WITH_DOCUMENTS, sale.BUYERS, ""),
     "orders": (Workload.ORDERS, http.CONNECTIONS, "fastapi"),
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),

@@ -29,8 +29,9 @@ KEYS = 2000  # as in `python -m bench core`
 # Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
 USERS = 250
 PRICED_SALES = "paid sales with tax, shipping and a coupon"
+SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"
 # The options of each kind of sale. A commit that lacks an option sells without it: that is what it is compared with.
-_SALES = {"paid sales": (), PRICED_SALES: ("is_priced",)}
+_SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
 
 
 def check_imports(tree: Path) -> None:

@@ -70,6 +70,7 @@ class Buyers:
         polls: bool,
         two_requests: bool,
         coupon: str = "",
+        has_contact: bool = False,
     ) -> None:
         """`count` is how many will call `buy`. Unless they poll, `shop` needs a connection for each of them. With
         `two_requests`, the payment is not sent with the order."""
@@ -81,6 +82,7 @@ class Buyers:
         self._ring = ring
         self._orders = orders
         self._two_requests = two_requests
+        self._has_contact = has_contact
         self._coupon = b',"coupon":"%b"' % coupon.encode() if coupon else b""
         self._pause_s = count / _FIRST_GUESS_PER_S
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
@@ -112,6 +114,8 @@ class Buyers:
 
     async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
+        if self._has_contact:  # a mailbox for each sale, because one gets only some mails a day
+            address += b',"contact":{"email":"buyer-%d@example.com"}' % next(self._numbers)
         if self._two_requests:
             body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, self._coupon)
             placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))

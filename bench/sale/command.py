@@ -47,6 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--two-requests", action="store_true", help="first order, then pay; otherwise one request does both")
     add("--poll", action="store_true", help="buyers poll their order; otherwise they wait for the payment")
     add("--priced", action="store_true", help="each sale has tax, shipping costs and a coupon")
+    add("--documents", action="store_true", help="each sale has an invoice and two mails")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
     add("--each", action="store_true", help="measure the plain shop, and in turn with it each option by itself")
@@ -72,6 +73,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         "two requests": {"two_requests": options.two_requests},
         "polling": {"polls": options.poll},
         "tax, shipping and a coupon": {"is_priced": options.priced},
+        "invoices and mails": {"has_documents": options.documents},
         f"after {options.aged:,} sales": {"aged": options.aged},
     }
     changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}
@@ -84,7 +86,8 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         Variant(name, replace(run, buyers=options.buyers or BUYERS + _BUYERS_PER_PROVIDER_MS * run.provider_ms))
         for name, run in runs.items()
     ]
-    load = replace(ours[0].run, aged=0, polls=True, is_priced=False)  # a peer is new, and has no `?wait=` and no tax
+    # A peer is new, and has no `?wait=`, no tax and no documents.
+    load = replace(ours[0].run, aged=0, polls=True, is_priced=False, has_documents=False)
     return ours + [Variant(name, load, system) for name, system in map(peer.SYSTEMS.__getitem__, options.peers)]
 
 

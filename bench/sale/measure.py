@@ -12,8 +12,8 @@ import secrets
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, closing
 from pathlib import Path
 
 import msgspec
@@ -27,7 +27,7 @@ from bench.results import BenchError, Measurement
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
-from bench.sale.system import COUPON, SaleSystem, Setup
+from bench.sale.system import COUPON, SaleSystem, Setup, WithDocuments
 from services.shared.events.signatures import new_secret
 from services.shared.web.connections import raise_descriptor_limit
 from services.users.signing_keys import KeyRing
@@ -44,7 +44,8 @@ _PROVIDER_START_S = 300.0  # it reads the books of an aged shop first
 class Run(Struct, frozen=True, kw_only=True):
     """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
     is that of a window. `aged` is the number of sales that the directory has already. With `is_priced`, each sale has
-    tax, shipping costs and a coupon."""
+    tax, shipping costs and a coupon. With `has_documents`, it has an invoice and two mails, and the buyers wait if the
+    shop falls behind with them."""
 
     buyers: int = BUYERS
     workers: int = 1
@@ -52,6 +53,7 @@ class Run(Struct, frozen=True, kw_only=True):
     two_requests: bool = False
     polls: bool = False
     is_priced: bool = False
+    has_documents: bool = False
     warmup_s: float = 2.0
     window_s: float = 5.0
     sales: int = 0
@@ -83,6 +85,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
         provider_url=f"http://127.0.0.1:{provider_port}",
         workers=run.workers,
         is_priced=run.is_priced,
+        has_documents=run.has_documents,
         environment={**environment(), "SANDBOX_PSP_API_KEY": key, "SANDBOX_PSP_WEBHOOK_SECRETS": new_secret()},
     )
     setup.directory.mkdir(exist_ok=True)
@@ -100,8 +103,15 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
             others = {"provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
             return {**system.cpu_seconds(), **others}
 
+        async def load() -> tuple[Measurement, int]:
+            async with AsyncExitStack() as watching:
+                backlog = None
+                if run.has_documents and isinstance(system, WithDocuments):
+                    backlog = await watching.enter_async_context(system.backlog())
+                return await _Load(setup, provider_port, run, demand, say, backlog).run(cpu_seconds)
+
         try:
-            measured, sales = uvloop.run(_Load(setup, provider_port, run, demand, say).run(cpu_seconds))
+            measured, sales = uvloop.run(load())
         finally:  # if a process has ended, that is the better message
             provider.check()
             system.check()
@@ -113,8 +123,17 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
 class _Load:
     """The buyers of one run, and the clock that counts their sales."""
 
-    def __init__(self, setup: Setup, provider_port: int, run: Run, demand: Demand, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        setup: Setup,
+        provider_port: int,
+        run: Run,
+        demand: Demand,
+        say: Callable[[str], None],
+        backlog: Callable[[], Awaitable[int]] | None = None,
+    ) -> None:
         self._run = run
+        self._count_backlog, self._backlog = backlog, 0
         self._say = say
         self._shop = Connections(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
         self._provider = Connections(provider_port, 1)
@@ -128,6 +147,7 @@ class _Load:
             polls=run.polls,
             two_requests=run.two_requests,
             coupon=COUPON if run.is_priced else "",
+            has_contact=run.has_documents,
         )
         for order in demand.orders:  # signing in is not a part of a sale
             self._buyers.authorization(order.customer)
@@ -148,7 +168,9 @@ class _Load:
             self._buying = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
                 window = None if self._run.sales else await self._window()
-                await self._until(lambda: all(one.done() for one in self._buying) and not self._webhooks.waiting)
+                await self._until(
+                    lambda: all(one.done() for one in self._buying) and not (self._webhooks.waiting or self._backlog)
+                )
             finally:
                 for one in self._buying:
                     one.cancel()
@@ -157,11 +179,12 @@ class _Load:
         if self._webhooks.delivered < sales:
             raise BenchError(f"the shop took only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
         repeated = self._shop.repeated + Counter(webhook=self._webhooks.failed_attempts)
+        awaited = "webhooks and documents" if self._run.has_documents else "webhooks"
         self._say(
             f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; for each "
             f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
             f"sent again: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
-            f"buyers waited for webhooks {self._held_ticks / self._ticks:.0%} of the time"
+            f"buyers waited for {awaited} {self._held_ticks / self._ticks:.0%} of the time"
         )
         counted, seconds = window or (sales, whole_s)
         return Measurement(
@@ -202,7 +225,10 @@ class _Load:
             if self._failures:
                 raise self._failures[0]
             self._ticks += 1
-            if self._webhooks.waiting > self._run.buyers:  # up to one for each sale is a part of the normal flow
+            if self._count_backlog is not None:
+                self._backlog = await self._count_backlog()
+            # For each sale, up to one webhook, one invoice and two mails are a part of the normal flow.
+            if self._webhooks.waiting > self._run.buyers or self._backlog > 3 * self._run.buyers:
                 self._held_ticks += 1
                 self._buyers.may_order.clear()
             else:

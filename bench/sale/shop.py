@@ -11,8 +11,8 @@ import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Mapping
-from contextlib import ExitStack, chdir, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import ExitStack, asynccontextmanager, chdir, closing
 from urllib.parse import quote
 
 import msgspec
@@ -20,11 +20,12 @@ import msgspec
 import kvstore
 from bench import machine
 from bench.cluster import ADMIN, NODES, Cluster
-from bench.processes import Server, free_ports, wait_until
+from bench.processes import Server, accepts, free_ports, wait_until
 from bench.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.system import COUPON, Product, Setup
 from bench.websystem import CURRENCY, STOCK, wait_ready
+from services.orders.invoices.records import WAITING
 from services.orders.order.records import decode_order
 from services.shared.private_files import access_key
 from services.shared.store.master_keys import MASTER_KEY
@@ -32,9 +33,11 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.web.public_keys import COPY_KEY, copy_of
 from services.shared.web.tokens import Role
+from services.shared.work.jobs import MAIL_JOB, queue_of
 from services.tools.access_keys import give_access
 from services.tools.audit.orders import ORDERS
 from services.tools.audit.run import Report
+from services.tools.seed.prices import INVOICING
 from services.users.signing_keys import SIGNING_KEYS
 
 _PRODUCTS_AT_ONCE = 16
@@ -74,6 +77,8 @@ class Shop:
         # Few customers place all orders, so they get no daily limit.
         options = ["--port", str(setup.port), "--no-access-log", "--customer-kib-per-day", "0", "--users-url", ""]
         options += ["--declined-cards", "1000000"]  # they have many cards open at once, and these are still counted
+        if setup.has_documents:
+            self._start_mail_server()
         service = self._run("orders", *options)
         workers = [self._run("worker") for _ in range(setup.workers)]
         wait_ready(service, f"http://127.0.0.1:{setup.port}", "listening", processes=1)
@@ -81,11 +86,24 @@ class Shop:
             asyncio.run(self._put_products())
         if setup.is_priced:
             asyncio.run(self._put_prices())
+        if setup.has_documents:
+            asyncio.run(self._put_invoicing())
         wait_until("the workers", lambda: all("working" in one.output() for one in workers) or None, workers)
 
     def cpu_seconds(self) -> Mapping[str, float]:
         programs = {role: [one.pid for one in servers] for role, servers in self._programs.items()}
         return {role: machine.cpu_seconds(pids) for role, pids in {**self._cluster.pids, **programs}.items()}
+
+    @asynccontextmanager
+    async def backlog(self) -> AsyncIterator[Callable[[], Awaitable[int]]]:
+        prefixes = WAITING, queue_of(Service.ORDERS, MAIL_JOB).jobs_prefix
+        ranges = [kvstore.Range(one, kvstore.prefix_end(one), count_only=True) for one in prefixes]
+        async with kvstore.connect(self._url(ADMIN)) as store:
+
+            async def count() -> int:
+                return sum(one.count for one in (await store.txn(success=ranges)).ranges)
+
+            yield count
 
     def audit(self, sales: int) -> str:
         setup, command = self._setup, self._command("audit", "--json")
@@ -128,6 +146,19 @@ class Shop:
         command = self._command(program, *options)
         others.append(Server(program, command, log, environment=setup.environment, directory=setup.directory))
         return others[-1]
+
+    def _start_mail_server(self) -> None:
+        """Start an SMTP server that takes each mail and drops it, and name it in the environment of the shop."""
+        setup, (port,) = self._setup, free_ports(1)
+        command = [sys.executable, "-m", "aiosmtpd", "-n", "-l", f"127.0.0.1:{port}", "-c", "aiosmtpd.handlers.Sink"]
+        self._programs["mail server"] = [server := Server("the mail server", command, setup.directory / "mail.log")]
+        setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
+        setup.environment["SHOP_URL"] = "https://shop.example"
+        wait_until(server.name, lambda: accepts(port) or None, [server])
+
+    async def _put_invoicing(self) -> None:
+        with closing(Connections(self._setup.port, 1)) as service:
+            await service.send(b"PUT /v1/invoicing", self._staff(), msgspec.json.encode(INVOICING))
 
     async def _prepare_store(self, secret: str, is_new: bool) -> None:
         if is_new:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -29,6 +30,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `ring` has the key that signs the buyers' tokens.
     - `environment` is for its processes. It has the provider's secrets.
     - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
+    - `has_documents`: it writes an invoice and sends two mails for each sale. Only a `WithDocuments` can do that.
     """
 
     directory: Path
@@ -39,6 +41,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     workers: int
     environment: dict[str, str]
     is_priced: bool = False
+    has_documents: bool = False
 
 
 class SaleSystem(Protocol):
@@ -58,3 +61,11 @@ class SaleSystem(Protocol):
         """Raise BenchError if one of its processes has ended."""
 
     def stop(self) -> None: ...
+
+
+@runtime_checkable
+class WithDocuments(Protocol):
+    """A shop that writes invoices and sends mails after a sale."""
+
+    def backlog(self) -> AbstractAsyncContextManager[Callable[[], Awaitable[int]]]:
+        """Return a context with a function that counts the invoices and mails that are still to be done."""
