@@ -121,7 +121,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_mails(
     mail.locator("a[href*='token=']").first.click()
     elsewhere.sees("main", "Invoice 0")
     elsewhere.press(re.compile("Invoice 0"))
-    assert total in elsewhere.page.locator("#lines tfoot").inner_text()
+    assert total in elsewhere.page.locator("#document tfoot").inner_text()
     assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
 
 
