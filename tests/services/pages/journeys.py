@@ -108,6 +108,16 @@ def find(customer: Person, words: str, pieces: int) -> None:
     customer.page.goto("/")
     customer.type({"Search products": words})
     customer.press("Search")
+    _take_first(customer, pieces)
+
+
+def _add(customer: Person, words: str, pieces: int) -> None:
+    """Do as `find` does, but without the first page of the shop. Its pictures cost the browser much time."""
+    customer.page.goto(f"/?q={words}")
+    _take_first(customer, pieces)
+
+
+def _take_first(customer: Person, pieces: int) -> None:
     name = customer.page.locator(".products li", has_not_text="Sold out").locator(".name").first.inner_text()
     customer.press(re.compile(rf"^\s*{re.escape(name)}"))
     customer.type({"Quantity": str(pieces)})
@@ -183,8 +193,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     """Give the shop some life, and return each page by name: who may see it, and its address."""
     register(customer)
     sign_in(staff, shop)
-    find(customer, "teapot", 2)
-    find(customer, "lamp", 1)
+    _add(customer, "teapot", 2)
+    _add(customer, "lamp", 1)
     fill_in_checkout(customer, "Pays at once")
     order(customer)
     open_order(staff, customer)
@@ -194,7 +204,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     returning = customer.page.url.rpartition("/")[2]
     invoice = str(customer.page.locator("#documents a").first.get_attribute("href"))
     guest = Person(shop.window())
-    find(guest, "towel", 1)
+    _add(guest, "towel", 1)
     guest.page.goto("/checkout")
     guest.type({"Email": "ada@example.com"})
     _type_address(guest)
@@ -202,19 +212,19 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     order(guest)
     guest.sees("main", "Scan this code")
     guests_order = guest.page.url.removeprefix(shop.url)
-    find(guest, "towel", 1)
+    _add(guest, "towel", 1)
     addresses = {}
     for name, card in (("paid", "Pays at once"), ("unpaid", "declines"), ("bank", "3-D Secure")):
-        find(customer, "kettle", 1)
+        _add(customer, "kettle", 1)
         fill_in_checkout(customer, card)
         order(customer)
         customer.page.wait_for_url(lambda url: "/to-bank" not in url)
         addresses[name] = customer.page.url.removeprefix(shop.url)
-    find(customer, "towel", 2)
-    find(customer, "lamp", 1)
+    _add(customer, "towel", 2)
+    _add(customer, "lamp", 1)
     product = str(customer.page.locator(".item a").last.get_attribute("href"))
     customer.page.goto("/account/addresses")
-    address = str(customer.page.get_by_role("link", name="Edit").get_attribute("href"))
+    address = str(customer.page.get_by_role("link", name="Edit", exact=True).get_attribute("href"))
     account = str(staff.page.locator("#customer a").get_attribute("href"))
     for person in (customer, staff, guest):
         person.page.goto("about:blank")  # ends their streams
