@@ -41,6 +41,7 @@ NAVIGATION = {
         "docs/services": "Services",
         "docs/prices": "Tax, shipping and coupons",
         "docs/invoices": "Invoices",
+        "docs/mails": "Mails",
         "docs/store-credit": "Store credit",
         "docs/payments": "Payment providers",
         "docs/stripe": "Stripe",
