@@ -11,6 +11,8 @@ import kvstore
 from services.orders import app as orders
 from services.shared.web.endpoints import Access, Api, Endpoint, EventStream
 from services.shared.web.tokens import Role
+from services.shared.web.uploads import Media
+from services.tools.seed.prices import INVOICING
 from services.users import app as users
 from tests.services.helpers.shop import Person, Shop, problem
 from tests.services.orders.catalogue.test_pictures import RED, plain, saved
@@ -22,6 +24,7 @@ GUARDED_ALONE = {
     "put_product",
     "put_price_tables",
     "put_coupon",
+    "put_invoicing",
     "put_picture",
     "delete_picture",
     "change_role",
@@ -71,6 +74,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put("/v1/products/cup/picture", data=saved(plain(RED)), headers=mine),
         await orders.put("/v1/price-tables", json={}, headers=mine),
         await orders.put("/v1/coupons/FREE", json={"percent": 100}, headers=mine),
+        await orders.put("/v1/invoicing", json=INVOICING, headers=mine),
         await orders.delete("/v1/products/cup/picture", headers=mine),
         await orders.post("/v1/products/cup/stock", json={"delta": 1, "reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.once()),
@@ -131,7 +135,19 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
     for name, one in endpoints.items():
         shown, is_own = one.answers.get(200), one.path.startswith(("/v1/users/me", "/v1/sessions"))
         if one.method == "GET" and one.access is not Access.ANYONE and not is_own and shown is not EventStream:
-            schema = str(msgspec.json.schema_components([shown]))
-            if any(f"'{field}'" in schema for field in ("age", "email", "line1", "address")):
+            schema = "" if isinstance(shown, Media) else str(msgspec.json.schema_components([shown]))
+            if shown == Media("application/xml") or any(
+                f"'{field}'" in schema for field in ("age", "email", "line1", "address")
+            ):
                 looks.add(name)
-    assert looks == {"list_users", "read_account", "read_user", "read_audit", "read_order_details", "read_ship_to"}
+    assert looks == {
+        "list_users",
+        "read_account",
+        "read_user",
+        "read_audit",
+        "read_order_details",
+        "read_ship_to",
+        "read_contact",
+        "read_document",
+        "read_document_xml",
+    }

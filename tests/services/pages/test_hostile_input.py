@@ -192,7 +192,7 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
         (await pages.guest(), "/ /products/cup /cart /sign-in /register /recovery /pictures/cup/small"),
         (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),
         (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/products/cup /staff/new-product "
-         "/staff/prices /staff/coupons "
+         "/staff/prices /staff/coupons /staff/invoices "
          "/staff/customers /staff/jobs"),
     ):  # fmt: skip
         found += [one async for one in of_pages(visitor, *addresses.split())]

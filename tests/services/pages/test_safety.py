@@ -136,6 +136,7 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
         "/staff/products",
         "/staff/prices",
         "/staff/coupons",
+        "/staff/invoices",
         "/staff/customers",
         "/staff/audit",
     ]

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -176,6 +177,9 @@ async def test_erasure_spares_the_buyer_until_the_shops_date(paid: PaidShop, mon
     kept = await paid.get(path, paid.staff)
     assert kept["buyer"]["name"] == "Ada"
 
+    log = await paid.get("/v1/audit", await paid.shop.admin())
+    assert "read_document" in {entry["action"] for entry in log["data"]}
+
     free = datetime(int(kept["summary"]["issued_on"][:4]) + 11, 1, 1, tzinfo=UTC)
     for late_ms, is_kept in ((-1, True), (0, False)):
         monkeypatch.setattr(issuing, "now_ms", lambda late_ms=late_ms: int(free.timestamp()) * 1000 + late_ms)
@@ -193,3 +197,32 @@ async def run_job(store: kvstore.Client, job: kvstore.Put, handler: Handler) -> 
     record = await store.get(job.key)
     assert record is not None
     await handler(kvstore.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
+
+
+async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_erasure(paid: PaidShop) -> None:
+    paid.start_workers(1)
+    body = {
+        "lines": [{"sku": "cup", "quantity": 1}],
+        "ship_to": ADDRESS,
+        "bill_to": {**ADDRESS, "name": "Ada Ltd"},
+        "contact": {"email": "ada@example.com"},
+        "payment": {"token": "tok_ok"},
+    }
+    answer = await paid.shop.orders.post(
+        "/v1/guest-orders?wait=10", json=body, headers={"Idempotency-Key": str(uuid4())}
+    )
+    assert answer.status == 201, await answer.text()
+    placed = await answer.json()
+    path, guest = f"/v1/orders/{placed['order']['id']}", {"Authorization": f"Bearer {placed['token']}"}
+
+    async def is_in(state: str) -> bool:
+        return bool((await paid.get(path, paid.staff))["state"] == state)
+
+    await until(partial(is_in, "confirmed"), PATIENCE_S, "a paid order", poll_s=0.02)
+    await paid.did(paid.staff, f"{path}/cancel", {"reason": "no"})
+    await until(partial(is_in, "cancelled"), PATIENCE_S, "a cancelled order", poll_s=0.02)
+    await paid.stop_workers()
+    await paid.did(paid.staff, f"{path}/erase-contact")
+    invoice = await (await paid.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
+    assert invoice["buyer"]["name"] == "Ada Ltd"
+    assert any(b"/forget-buyer/" in one.key for one in await all_jobs(paid.shop.store))
