@@ -41,6 +41,7 @@ _WORKLOADS = {
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
     "put": (Kind.PUT, 1, "etcd"),
+    "get": (Kind.GET, 64, ""),
 }
 # One measurement takes a minute at most, and its start some seconds. After this time, something hangs.
 _HANGS_S = 300.0
