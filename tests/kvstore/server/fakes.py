@@ -115,6 +115,9 @@ class FakeMachine:
     def version(self) -> int:
         return versions.VERSION
 
+    def storage_statistics(self) -> dict[str, int]:
+        return {}
+
     def digest(self) -> str:
         return f"digest-{self.revision}"
 
@@ -206,6 +209,9 @@ class FakeRaft:
     def confirm(self, error: KvError | None = None) -> None:
         """Let the oldest barrier pass, or fail with an error."""
         self.barriers.pop(0)(error)
+
+    def snapshot_statistics(self) -> dict[str, int]:
+        return {}
 
     def status(self) -> FakeStatus:
         return FakeStatus()
