@@ -43,6 +43,7 @@ _WORKLOADS = {
     "users": (Workload.USERS, http.CONNECTIONS, ""),
     "order-hot": (Kind.ORDER_HOT, 64, ""),
     "put": (Kind.PUT, 1, "etcd"),
+    "get": (Kind.GET, 64, ""),
 }
 _USUAL = [name for name in _WORKLOADS if not name.startswith("sale-")]
 # One measurement takes a minute at most, and its start some seconds. After this time, something hangs.
