@@ -76,7 +76,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     staff.press("Approve the return")
     staff.type({"Message": "It is as new"}, staff.unfold("Receive the goods"))
     staff.press("Receive and refund")
-    staff.type({"Amount": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
+    staff.type({"Or goodwill": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
     staff.press("Send the refund")
     customer.sees("#sums", "€15.00")
     customer.sees("#waits", "Nothing is left to do")
