@@ -103,8 +103,8 @@ async def test_a_refunded_piece_is_not_refunded_again_when_it_comes_back(paid: P
     lines = [{"sku": "cup", "quantity": 2}]
     await paid.did(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.did(paid.staff, f"{path}/refunds", {"amount": 1250, "reason": "one is broken"})
     one = [{"sku": "cup", "quantity": 1}]
+    await paid.did(paid.staff, f"{path}/refunds", {"lines": one, "reason": "one is broken"})
     for number, refund in ((1, None), (2, 2)):
         await paid.did(paid.buyer, f"{path}/returns", {"lines": one, "reason": "broken"})
         await paid.did(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
@@ -288,7 +288,7 @@ async def test_only_unshipped_lines_can_be_cancelled(paid: PaidShop) -> None:
     await paid.becomes(order, refunded=8000)
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
-    assert await paid.stock_of("pot") == (5, 0, 0)
+    assert await paid.stock_of("pot") == (3, 0, 0)  # the broken ones are not sold again
 
 
 async def test_a_refund_that_fails_needs_attention(paid: PaidShop) -> None:
