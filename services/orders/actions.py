@@ -17,7 +17,6 @@ from services.contracts.orders import (
     LineItem,
     OrderAction,
     OverviewBody,
-    PaymentBody,
     PaymentFlow,
     RefundBody,
     ReturnBody,
@@ -26,7 +25,7 @@ from services.contracts.orders import (
 )
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
-from services.orders.order.bodies import order_of
+from services.orders.order.bodies import order_of, payment_body
 from services.orders.order.draft import Draft, FullOrder
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.provider import Ability, Method
@@ -51,7 +50,7 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
         actions += [ActionBody(OrderAction.SETTLE_OUTSIDE, number) for number in owed]
     return OverviewBody(
         order=order_of(found.order),
-        payments=[body_of(PaymentBody, one) for one in found.payments.values()],
+        payments=[payment_body(one) for one in found.payments.values()],
         refunds=[body_of(RefundBody, one) for one in found.refunds.values()],
         shipments=[body_of(ShipmentBody, one) for one in found.shipments.values()],
         returns=[body_of(ReturnBody, one) for one in found.returns.values()],

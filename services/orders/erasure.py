@@ -96,7 +96,7 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
         await forget_notes(store, ids)
         ended: list[kvstore.Operation] = []
         found = await read_values(store, map(order_key, ids), decode_order)
-        if invoiced := [order.id for order in found if order.is_invoiced]:
+        if invoiced := [order for order in found if order.is_invoiced]:
             await before_erasure(store, invoiced, by_ms)
         for order in found:
             if order.state in _ENDED:  # these states are final, and such an order cannot get a new address

@@ -43,6 +43,7 @@ from services.pages.visit import Backends, Site, Visit
 from services.shared.problems import Problem
 from services.shared.web.answers import NOTES
 from services.shared.web.bodies import BODY_BYTES_MAX
+from services.shared.web.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.web.client_addresses import counted_client
 from services.shared.web.in_flight import read_body
 from services.shared.web.limits import Limit
@@ -143,6 +144,9 @@ class Router:
         # A stranger's site can give its own name the address 127.0.0.1. Then its scripts could press the buttons.
         if self._site.is_demo and not is_loopback(request.host.rpartition(":")[0].strip("[]") or request.host):
             raise Refusal("wrong_host", 421)
+        # Through a proxy, anybody can send such a name. The demo's mails have links that give accounts and orders away.
+        if self._site.is_demo and request.path.startswith("/demo") and FORWARDED_FOR in request.headers:
+            raise Refusal("wrong_host", 421)
         if page.is_file:
             return
         if self._limit is not None:
@@ -154,7 +158,9 @@ class Router:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
-        if visit.request.method != "POST" and page.who is Who.BUYER and visit.parameter("token"):
+        # Only the order's own page: a provider may add a `token` of its own when it sends the customer back.
+        is_link = page.who is Who.BUYER and visit.request.path == f"/orders/{visit.part('id')}"
+        if visit.request.method != "POST" and is_link and visit.parameter("token"):
             await _take_link(visit)
             return redirect(visit.link(token=None))
         try:

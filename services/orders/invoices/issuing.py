@@ -34,7 +34,7 @@ from services.orders.invoices.records import (
     issue_job,
     summary_key,
 )
-from services.orders.order.records import address_key, decode_order, decode_refund, order_key, part_key
+from services.orders.order.records import Order, address_key, decode_order, decode_refund, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
@@ -117,12 +117,16 @@ async def summaries_of(store: kvstore.Client, order_ids: Sequence[int]) -> dict[
     return summaries
 
 
-async def before_erasure(store: kvstore.Client, order_ids: Sequence[int], by_ms: int) -> None:
+async def before_erasure(store: kvstore.Client, orders: Sequence[Order], by_ms: int) -> None:
     """Prepare invoiced orders for the loss of their addresses, which is at `by_ms` at the latest. Waiting invoices get
     their copy of the address now, and each order gets the job that deletes this copy. Raises `Again`."""
     if not await issue_all(store):
         raise Again("contended")
-    await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(one), due_ms=by_ms) for one in order_ids])
+    # The address goes when the parcel has arrived. With cash on delivery, the money and its invoice come after that.
+    for order in orders:
+        if order.is_due_on_delivery and (address := await store.get(address_key(order.id))) is not None:
+            await store.txn([kvstore.absent(buyer_key(order.id))], [kvstore.Put(buyer_key(order.id), address.value)])
+    await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(one.id), due_ms=by_ms) for one in orders])
 
 
 async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:

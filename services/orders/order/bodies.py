@@ -137,15 +137,17 @@ def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
     return encode(paid)
 
 
-_PARTS: Final[dict[type[Part], type[Struct]]] = {
-    Payment: PaymentBody, Refund: RefundBody, Shipment: ShipmentBody, Return: ReturnBody,
-}  # fmt: skip
+_PARTS: Final[dict[type[Part], type[Struct]]] = {Refund: RefundBody, Shipment: ShipmentBody, Return: ReturnBody}
 
 
 def part_body(part: Part) -> Struct:
-    if isinstance(part, Payment) and part.failure == DeclineCode.STOLEN_CARD:
-        part = replace(part, failure=DeclineCode.OTHER)  # a thief must not learn which cards were reported
-    return body_of(_PARTS[type(part)], part)
+    return payment_body(part) if isinstance(part, Payment) else body_of(_PARTS[type(part)], part)
+
+
+def payment_body(payment: Payment) -> PaymentBody:
+    if payment.failure == DeclineCode.STOLEN_CARD:
+        payment = replace(payment, failure=DeclineCode.OTHER)  # a thief must not learn which cards were reported
+    return body_of(PaymentBody, payment)
 
 
 def event_of(event: EventRecord, *, for_staff: bool = False) -> EventBody:

@@ -104,7 +104,7 @@ class CaptureInput(RequestBody, frozen=True):
 
 class PaidInput(RequestBody, frozen=True):
     """Money that has come by bank transfer or in cash. `amount` is in minor units. `reference` names the proof, such as
-    the number of the bank statement. The customer sees it."""
+    the number of the bank statement. The customer sees it. Write no name and no bank account: it is never erased."""
 
     amount: Amount
     reference: Text

@@ -73,6 +73,7 @@ async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: P
     assert (await elsewhere.open(order)).status == 404
     assert (await elsewhere.open(link)).url.path_qs == order
     assert (await elsewhere.open(f"{order}?token=wrong")).status == 404
+    assert (await elsewhere.open(f"{order}/from-bank?token=of-the-provider")).url.path_qs == order
     assert (await (await pages.staff()).open(f"/staff{order}")).text("#customer") == "Customer Guest"
     await (await elsewhere.open(order)).submit("cancel", {"reason": "a mistake"})
     await guest.waits_for("Cancelled", "#state")

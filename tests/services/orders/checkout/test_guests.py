@@ -102,6 +102,8 @@ async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidS
     for _ in range(2):
         thief, path = await guest(paid, payment=stolen)
         assert (await paid.get(f"{path}/payments/1", thief))["failure"] == "other"
+    for tail in ("/payments", "/overview", "/events"):
+        assert "stolen" not in str(await paid.get(path + tail, thief)), tail
     await problem(await order(paid, payment={"token": "tok_ok"}), 429, "too_many_declines")
     await problem(await paid.say(thief, f"{path}/payments", {"token": "tok_ok"}), 429, "too_many_declines")
     await paid.did(thief, f"{path}/payments", {"provider": "bank_transfer"})

@@ -41,6 +41,7 @@ from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.random_sales import documents_of_a_sale
 
 ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
+CUPS = [{"sku": "cup", "quantity": 2}]
 ALWAYS = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
 
 
@@ -51,7 +52,7 @@ async def put(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
 
 @pytest.fixture
 async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, workers=0) as it:
+    async with PaidShop(store, tmp_path, workers=0, all_methods=True) as it:
         await it.shop.stock(it.staff, "cup", 1000, price=1190)
         await put(it, "/v1/price-tables", TABLES)
         await put(it, "/v1/invoicing", INVOICING)
@@ -186,6 +187,24 @@ async def test_erasure_spares_the_buyer_until_the_shops_date(paid: PaidShop, mon
         (record,) = [one for one in await all_jobs(store) if b"/forget-buyer/" in one.key]
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
         assert await paid.get(path, paid.staff) == (kept if is_kept else {**kept, "buyer": None})
+
+
+async def test_cash_that_comes_after_an_erasure_gets_an_invoice_with_its_buyer(paid: PaidShop) -> None:
+    store = paid.shop.store
+    order = await paid.placed(ship_to=ADDRESS)
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.buyer, f"{path}/payments", {"provider": "cash_on_delivery"})
+    paid.start_workers(1)
+    await paid.becomes(order, state="confirmed")
+    await paid.stop_workers()
+    await paid.did(paid.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
+    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
+    await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
+    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    assert await store.get(address_key(order["id"])) is None
+    await paid.did(paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "receipt 1"})
+    assert await issuing.issue_all(store)
+    assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Ada"
 
 
 async def all_jobs(store: kvstore.Client) -> Sequence[kvstore.Record]:
