@@ -65,6 +65,7 @@ from services.orders.order.records import (
     decode_order,
     order_key,
 )
+from services.orders.order.unpaid_cash import too_much_cash
 from services.orders.payments.api import PaymentInput
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.payment_rules import new_payment
@@ -404,6 +405,8 @@ class OrderPlacement:
         def refused(refusal: kvstore.Refused) -> Problem | None:
             if refusal.code != "out_of_range":
                 raise refusal
+            if problem := too_much_cash(success[refusal.operation[0]]):
+                return problem
             position, is_second = divmod(refusal.operation[0], 2)
             if position == len(products):
                 return used_up(by_customer=bool(is_second))

@@ -19,6 +19,7 @@ Every draft does this:
 - It writes the jobs of the mails about the change, if the order gets mails (`mail_jobs.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
 - It gives the coupon back when the order is cancelled or expires.
+- It counts the customer's unpaid orders with cash on delivery (`unpaid_cash.py`).
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
@@ -72,6 +73,7 @@ from services.orders.order.records import (
     part_prefix,
     user_order_key,
 )
+from services.orders.order.unpaid_cash import count_unpaid_cash, has_unpaid_cash
 from services.orders.prices.records import give_back_coupon
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
@@ -407,6 +409,11 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
+        for payment in self.payments.values():  # a loop, because a call would cost every sale more
+            if payment.flow is PaymentFlow.ON_DELIVERY:
+                change = has_unpaid_cash(self.payments.values()) - has_unpaid_cash(self._before.payments.values())
+                writes += [count_unpaid_cash(order.user_id, change)] if change else []
+                break
         if order.is_mailed:
             writes += mail_jobs(self._before, self)
         happened = self._order_events()
@@ -472,6 +479,8 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
         writes.append(_first_payment_job(order, len(stored), payment, has_address=bool(ship_to)))
+        if payment.flow is PaymentFlow.ON_DELIVERY:
+            writes.append(count_unpaid_cash(order.user_id, 1))
     elif order.state is OrderState.PENDING_PAYMENT:
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if ship_to:

@@ -13,6 +13,7 @@
 | `payment/{order}/{attempt}` | `Payment` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
+| `unpaid-cash/{user}` | an integer: see `unpaid_cash.py` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
 | `job/…`, `worker/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
 

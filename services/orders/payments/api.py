@@ -19,7 +19,15 @@ from msgspec import Meta
 import kvstore
 from services.contracts import credit
 from services.contracts.catalogue import QUANTITY_MAX
-from services.contracts.orders import LINES_MAX, CaptureMode, PaymentBody, PaymentMethodBody, RefundBody, RefundLine
+from services.contracts.orders import (
+    LINES_MAX,
+    CaptureMode,
+    PaymentBody,
+    PaymentFlow,
+    PaymentMethodBody,
+    RefundBody,
+    RefundLine,
+)
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.catalogue.records import Sku
 from services.orders.catalogue.search import Currency
@@ -168,6 +176,7 @@ class PaymentEndpoints:
             "payment_in_progress",
             "too_many_payments",
             "too_many_declines",
+            "unpaid_limit",
             "payment_needs_account",
             "payment_method_unavailable",
             "amount_too_small",
@@ -184,13 +193,16 @@ class PaymentEndpoints:
         fails as `withdrawn`. So the customer is never charged twice. While a card is being charged, the same card is
         refused (`payment_in_progress`).
 
-        With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later.
+        With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later. Only the
+        customer can pay with the customer's store credit.
         """
         network = await network_number(self._personal, client_address(call.request)) if body.token else 0
 
         def pay(draft: Draft) -> Payment:
             body.check_allowed(call.caller)
             method = self._methods.chosen(body.provider, body.token, body.capture)
+            if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
+                raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 

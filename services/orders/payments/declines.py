@@ -4,7 +4,8 @@ Each customer and each network address may have some declined cards in an hour. 
 while. A guest counts as a customer, by the network address (`order/contacts.py`).
 
 - A card counts from the moment when it is sent. So many cards at once do not get around the limit.
-- A card that pays takes one declined card off the count. So somebody who buys a lot may also mistype more often.
+- A card that pays takes one declined card off the count. So somebody who buys a lot may also mistype more often. That
+  can only double the limit: a thief could pay with a good card after each test, and then cancel these orders.
 - Only cards that come as a token count. On a provider's own page, the provider limits the attempts.
 
 Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). So the limit
@@ -37,6 +38,10 @@ class Declines:
     def __init__(self, of_customer: int, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._of_customer = Limit("declines", of_customer, _HOUR_S, clock_s)
         self._of_network = Limit("declines", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s)
+        self._forgiven = {
+            self._of_customer: Limit("forgiven", of_customer, _HOUR_S, clock_s),
+            self._of_network: Limit("forgiven", of_customer * _CUSTOMERS_AT_AN_ADDRESS, _HOUR_S, clock_s),
+        }
         self._open: dict[bytes, tuple[int, ...]] = {}  # who has sent the payment, by its key
         self._sending: dict[int, int] = {}  # open payments, and requests that may write one
 
@@ -65,7 +70,7 @@ class Declines:
         self._count(senders, -1)
         for who in senders:
             if payment.authorised and not payment.is_unwanted:
-                self._limit(who).give_back(who)
+                self._forgive(who)
             elif payment.failure != WITHDRAWN:  # a card that was sent and then voided may have told something as well
                 self._limit(who).add(who, 1)
 
@@ -73,6 +78,12 @@ class Declines:
         """Forget the payments without a result. Call it when the watch has ended: their results may be missed."""
         while self._open:
             self._count(self._open.popitem()[1], -1)
+
+    def _forgive(self, who: int) -> None:
+        limit = self._limit(who)
+        if limit.has_counted(who) and not self._forgiven[limit].wait_s(who):
+            self._forgiven[limit].add(who, 1)
+            limit.give_back(who)
 
     def _limit(self, who: int) -> Limit:
         return self._of_customer if who > 0 else self._of_network

@@ -70,6 +70,10 @@ class Limit:
         ahead_s = 0.0 if until is None else max(0.0, until - self._clock_s())
         return max(0, math.ceil(ahead_s + (count - self._quota) * self._each_s))
 
+    def has_counted(self, client: object) -> bool:
+        """Return whether the client has less than the whole quota."""
+        return client in self._spread_until and self._spread_until[client] > self._clock_s()
+
     def give_back(self, client: object) -> None:
         """Count one request less. A client never gets more than the whole quota."""
         if client in self._spread_until:

@@ -7,14 +7,19 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.contracts.orders import is_guest
+from services.orders.order.unpaid_cash import UNPAID_CASH, has_unpaid_cash
 from services.tools.audit.findings import Difference, Findings, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
+from services.tools.audit.view import View
 
 # Six times the usual limit of the order service. That allows for a burst and the hour after it, and for restarts.
 DECLINES_MAX: Final = 60
 CARD_TESTING: Final = declare(
     "card_testing",
     f"In one hour, no customer has over {DECLINES_MAX} more cards declined than accepted. Guests count by address.",
+)
+CASH_COUNT: Final = declare(
+    "unpaid_cash", "Each account has the right count of its unpaid orders with cash on delivery."
 )
 _HOUR_MS: Final = 3_600_000
 
@@ -33,6 +38,25 @@ def guest_order(case: Case) -> Iterator[Difference]:
     for payment in case.payments:
         if payment.flow in ("account", "on_delivery"):
             yield Difference(case.part("payment", payment.attempt), "a way to pay for guests", payment.flow)
+
+
+class UnpaidCash:
+    """Counts the unpaid orders with cash on delivery of each customer."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[bytes] = Counter()
+
+    def add(self, case: Case) -> None:
+        if has_unpaid_cash(case.payments):
+            self._counts[b"%b%d" % (UNPAID_CASH, case.order.user_id)] += 1
+
+    async def check(self, view: View) -> None:
+        """Compare the counts with those in the store. Call it once, after all orders."""
+        async for record in view.scan(UNPAID_CASH):
+            if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
+                view.findings.add(CASH_COUNT, record.key, expected, found)
+        for key, expected in self._counts.items():
+            view.findings.add(CASH_COUNT, key, expected, "no record")
 
 
 class CardTests:

@@ -112,6 +112,7 @@ async def _run(
     checked["notes"] = await check_notes(view, jobs)
     checked["products"] = await stock.check_stock(view, over_orders.promised)
     checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
+    await over_orders.unpaid_cash.check(view)
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["stored answers"] = await answers.check_answers(view)

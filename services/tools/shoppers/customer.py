@@ -251,7 +251,7 @@ class Customer:
         """Begin to pay the order, and return the attempt. Raises `Left`."""
         body = self._payment(number) | ({"capture": "manual"} if is_manual else {})
         known = note.known()
-        path, allowed = "/v1/orders/{}/payments", ("order_state", "payment_in_progress")
+        path, allowed = "/v1/orders/{}/payments", ("order_state", "payment_in_progress", "unpaid_limit")
         by = self._staff if is_manual else self._account
         try:
             payment, *_ = await self._command(path, note.id, body=body, allowed=allowed, by=by)

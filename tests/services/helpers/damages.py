@@ -230,6 +230,12 @@ async def an_order_that_may_be_shipped_unpaid(it: Damaged) -> str:
     return await it.set(it.order("just paid"), is_due_on_delivery=True)
 
 
+@damage("unpaid_cash")
+async def cash_on_delivery_that_is_counted_without_an_order(it: Damaged) -> str:
+    await it.put("orders/unpaid-cash/1", 1)
+    return "orders/unpaid-cash/1"
+
+
 @damage("live_payment")
 async def a_live_payment_that_the_order_does_not_name(it: Damaged) -> str:
     return await it.set(it.order("just paid"), live_payment=0)

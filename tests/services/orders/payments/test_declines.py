@@ -48,3 +48,18 @@ def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_
     is_refused()
     now_s = 1800.0
     is_allowed()
+
+
+def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
+    declines, tested = Declines(10, lambda: 0.0), 0
+    with pytest.raises(Problem, match="Wait"):  # noqa: PT012
+        for tested in range(100):
+            for result in (
+                replace(SENT, state=PaymentState.FAILED),
+                replace(SENT, state=PaymentState.CAPTURED, authorised=1),
+            ):
+                declines.enter(7, 0)
+                declines.learn(b"%d" % tested, SENT)
+                declines.leave(7, 0)
+                declines.learn(b"%d" % tested, result)
+    assert tested + 1 == 20

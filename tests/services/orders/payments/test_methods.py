@@ -13,6 +13,7 @@ from services.orders import job_handlers
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout import placement
 from services.orders.order.order_store import OrderStore
+from services.orders.order.unpaid_cash import UNPAID_CASH_MAX
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.shared.store.ids import now_ms
@@ -153,6 +154,24 @@ async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
     assert not (await audit(store)).violations
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"})
     await paid.becomes(order, state="completed", payment_status="paid")
+
+
+async def test_one_account_cannot_empty_the_stock_with_cash_on_delivery(paid: PaidShop) -> None:
+    cash = {"provider": "cash_on_delivery"}
+    at_once = {"lines": [{"sku": "cup", "quantity": 2}], "payment": cash}
+    orders = [await paid.did(paid.buyer, "/v1/orders", at_once) for _ in range(UNPAID_CASH_MAX)]
+    await problem(await paid.say(paid.buyer, "/v1/orders", at_once), 409, "unpaid_limit")
+    later = await paid.placed()
+    await problem(await paid.say(paid.buyer, path(later, "/payments"), cash), 409, "unpaid_limit")
+    for order in orders:
+        await paid.payment_becomes(order, "authorised")
+
+    await paid.did(paid.staff, path(orders[0], "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "receipt 1"})
+    await paid.did(paid.buyer, path(orders[1], "/cancel"), {"reason": "x"})
+    await paid.becomes(orders[1], state="cancelled")
+    await paid.did(paid.buyer, path(later, "/payments"), cash)
+    await paid.did(paid.buyer, "/v1/orders", at_once)
+    await problem(await paid.say(paid.buyer, "/v1/orders", at_once), 409, "unpaid_limit")
 
 
 async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_charged(paid: PaidShop) -> None:

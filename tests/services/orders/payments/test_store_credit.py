@@ -125,6 +125,8 @@ async def test_a_refund_to_credit_pays_the_next_order_although_each_answer_is_lo
     await paid.becomes(first, refunded=2500)
 
     second, third = await paid.placed({"cup": 2}), await paid.placed({"cup": 1})
+    by_staff = await paid.say(paid.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"})
+    await problem(by_staff, 403, "forbidden")
     await paid.paid(second, "", provider="store_credit")
     await paid.payment_becomes(second, "captured")
     await paid.paid(third, "", provider="store_credit")
