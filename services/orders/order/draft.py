@@ -255,7 +255,7 @@ class Draft:
 
     def _follow(self, payment: Payment) -> None:
         """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and is sent,
-        unless the time to pay is over."""
+        unless the time to pay is over. Late money that it has kept out is looked for again."""
         live = self.order.live_payment
         if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
             self.set(is_due_on_delivery=payment.state is PaymentState.AUTHORISED)
@@ -270,6 +270,10 @@ class Draft:
             elif following is not None:
                 self.move(following, PaymentEvent.SEND)
                 self.schedule(PAYMENT_JOB, payment_subject(self.order.id, following.attempt))
+            if self.order.needs_attention and not self.order.live_payment:  # such money sets `paid_twice`
+                for ended in self.payments.values():
+                    if ended.flow.may_arrive_late and ended.attempt != payment.attempt:
+                        self.schedule(PAYMENT_JOB, payment_subject(self.order.id, ended.attempt), once=True)
 
     def add_event(self, type_: str, **data: Any) -> None:
         """Add an event, with the order's next number."""

@@ -548,12 +548,13 @@ def _charge_cancelled(draft: Draft) -> None:
 def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
     """Money has come for a payment that was voided or has failed. It counts as any capture does: it pays an order that
     still waits, and is refunded if the order has ended. But an order has only one live payment. If there is another
-    one, staff have to refund the money at the provider."""
+    one, staff have to refund the money at the provider, unless that payment ends without money."""
     if charge.captured <= charge.refunded:
         return
     if draft.live_payment is not None:
         draft.want_attention(PAID_TWICE)
         return
+    draft.mark_attended(PAID_TWICE)
     draft.move(draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure="")
     if charge.refunded or charge.charged_back:
         _reconcile_soon(draft, attempt)

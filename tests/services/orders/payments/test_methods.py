@@ -112,6 +112,17 @@ async def test_late_money_for_an_order_that_is_paid_is_shown_to_staff(paid: Paid
     (await paid.session.post(url, json={"amount": TOTAL, "currency": "EUR"}, headers=headers)).release()
 
 
+async def test_late_money_goes_back_when_the_payment_that_kept_it_out_has_ended(paid: PaidShop) -> None:
+    order, _ = await begun(paid, "sandbox_qr")
+    await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid.payment_becomes(order, "voided")
+    await control(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
+    await codes_become(paid, order, "paid_twice")
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid.becomes(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
+    await codes_become(paid, order, "late_capture")
+
+
 async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidShop) -> None:
     order, payment = await begun(paid, "bank_transfer")
     assert payment["instructions"] == "IBAN DE00 1234"
