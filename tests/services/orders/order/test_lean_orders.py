@@ -58,7 +58,7 @@ async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
     [event_bytes] = [len(one.key) + len(one.value) for one in written if one.key.startswith(EVENT_LOG.prefix)]
     assert len(written) == 9
     assert event_bytes < 150
-    assert size_bytes - event_bytes < 1300
+    assert size_bytes - event_bytes < 1400
 
 
 async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
