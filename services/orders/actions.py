@@ -120,7 +120,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
 def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
     lines = trials.found.order.lines
     unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
-    paid = tuple(LineItem(line.sku, line.open) for line in lines if line.open and trials.refunded.may_ship(line))
+    paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
     if paid and trials.allows(fulfilment_rules.ship, paid, "", ""):
         yield ActionBody(OrderAction.SHIP, lines=paid)
     # After the last refund that an order may have, only a whole line can be cancelled.
@@ -153,5 +153,5 @@ def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
     order = trials.found.order
     if is_staff and not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):
         return ShippingHold.MONEY_WENT_BACK
-    is_held = any(line.open and not trials.refunded.may_ship(line) for line in order.lines)
+    is_held = any(line.open and not trials.refunded.shippable(line) for line in order.lines)
     return ShippingHold.REFUNDED if is_held else None

@@ -83,9 +83,10 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
         raise Problem("no_delivery_address", _what_to_do_next(draft))
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     refunded = Refunded(draft)
-    for line, _ in goods:
-        if not refunded.may_ship(line):
-            raise Problem("not_paid", f"The money for {line.sku} was refunded: cancel it, and ship the other lines")
+    for line, quantity in goods:
+        if quantity > (most := refunded.shippable(line)):
+            what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
+            raise Problem("not_paid", f"The money for {line.sku} was refunded: {what_to_do}")
     changed = []
     for line, quantity in goods:
         held = min(quantity, line.held)
@@ -154,7 +155,7 @@ def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: s
         state = SHIPMENT.next(shipment.state, ShipmentEvent.LOSE_PART)
         missing = added(missing, lost)
         draft.add_event("order.lines_lost", lines=[msgspec.to_builtins(one) for one in lost], reason=reason)
-    _reopen(draft, lost)
+    _reopen(draft, shipment, lost)
     return draft.put(shipment, state=state, missing=missing, reason=reason)
 
 
@@ -165,7 +166,7 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     shipment = draft.find(Shipment, number)
     state = _ended(shipment, ShipmentEvent.COME_BACK)
     if shipment.state is ShipmentState.SHIPPED:
-        _reopen(draft, shipment.goods)
+        _reopen(draft, shipment, shipment.goods)
     goods = {one.sku: one.quantity for one in shipment.goods}
     changed = []
     for line, quantity in checked(
@@ -194,12 +195,23 @@ def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine
     return [(lines[one.sku], one.quantity) for one in goods]
 
 
-def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
-    """Record that shipped pieces are lost: others have to be shipped, and no stock is held for them."""
-    draft.set_lines(
-        replace(line, shipped=line.shipped - quantity, unheld=line.unheld + quantity)
-        for line, quantity in _lines_of(draft, lost)
-    )
+def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> None:
+    """Record that shipped pieces are lost: others have to be shipped, and no stock is held for them. Pieces that
+    were refunded since the parcel left are the first lost ones, unless the refund was for a return."""
+    refunded = Refunded(draft)
+    since = refunded.pieces_since(shipment.created_ms)
+    changed = []
+    for line, quantity in _lines_of(draft, lost):
+        paid_back = min(quantity, since[line.sku], max(0, refunded.pieces(line) - line.returned))
+        changed.append(
+            replace(
+                line,
+                shipped=line.shipped - quantity,
+                unheld=line.unheld + quantity,
+                refunded_open=refunded.open_pieces(line) + paid_back,
+            )
+        )
+    draft.set_lines(changed)
 
 
 def _find(draft: Draft, shipment: Shipment) -> None:
@@ -212,7 +224,10 @@ def _find(draft: Draft, shipment: Shipment) -> None:
                 f"{line.sku} was shipped again or cancelled meanwhile: take the shipment back if the customer sends it"
             )
             raise Problem("order_state", detail)
-        changed.append(replace(line, shipped=line.shipped + quantity, unheld=line.unheld - quantity))
+        unheld = line.unheld - quantity
+        # The refunded pieces are the last to be found.
+        refunded_open = max(line.refunded_open - quantity, min(line.refunded_open, unheld))
+        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, refunded_open=refunded_open))
     draft.set_lines(changed)
 
 

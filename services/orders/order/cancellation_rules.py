@@ -50,7 +50,9 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
     back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
     sellable = {line.sku: quantity for line, quantity in back}
+    refunded = Refunded(draft)
     for line, quantity in goods:
+        paid_back = min(quantity, refunded.open_pieces(line))
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
         draft.restock(line.sku, sellable.get(line.sku, 0))
@@ -62,6 +64,8 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
                 line,
                 cancelled=line.cancelled + quantity,
                 unheld=line.unheld - unheld,
+                refunded_open=refunded.open_pieces(line) - paid_back,
+                refunded_cancelled=line.refunded_cancelled + paid_back,
                 uncharged=line.uncharged + uncharged,
                 written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
             )

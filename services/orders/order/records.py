@@ -79,6 +79,8 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
       were written off when the whole order was cancelled.
     - `written_off`: pieces that broke or went missing in the shop, and were cancelled. They have left the stock.
     - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
+    - `refunded_open`: pieces that were refunded, and then did not arrive. They can only be cancelled. After that they
+      count as `refunded_cancelled`. A refund may fail later, so rules ask `Refunded` (`refund_parts.py`).
     """
 
     sku: str
@@ -97,6 +99,8 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     tax: int = 0
     uncharged: int = 0
     written_off: int = 0
+    refunded_open: int = 0
+    refunded_cancelled: int = 0
 
     @property
     def open(self) -> int:

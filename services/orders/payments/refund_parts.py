@@ -5,6 +5,7 @@ are refunded. If the lamp comes back, 70 are refunded.
 
 - A refund names lines, or shipping, or neither. No line, and no shipping, is refunded beyond its price.
 - An amount for a line counts for those of its pieces that are cancelled or come back first.
+- A refund of pieces counts first for those that were on their way, and then do not arrive.
 - A refund of the shop that names nothing is goodwill. It counts for no goods.
 - Nobody knows what a chargeback or a refund at the provider was for. It counts for any goods that go first.
 - Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.
@@ -64,6 +65,8 @@ class Refunded:
             for line in refund.lines:
                 self._amounts[line.sku] += line.amount
                 self._pieces[line.sku] += 0 if line.is_cancelled else line.quantity
+        for one in self._order.lines:
+            self._pieces[one.sku] = max(0, self._pieces[one.sku] - one.refunded_cancelled)
         self._shipping = _less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
         self._by_others = sum(one.amount for one in self._refunds if one.origin is not RefundOrigin.SHOP)
 
@@ -78,28 +81,46 @@ class Refunded:
 
     def pieces(self, line: OrderLine) -> int:
         """Return how many shipped pieces of a line were refunded."""
-        return min(self._pieces[line.sku], line.shipped)
+        return min(self._pieces[line.sku] - self.open_pieces(line), line.shipped)
+
+    def open_pieces(self, line: OrderLine) -> int:
+        """Return how many pieces of a line were refunded, did not arrive, and are not cancelled yet."""
+        return min(line.refunded_open, self._pieces[line.sku], line.open)
+
+    def pieces_since(self, since_ms: int) -> Counter[str]:
+        """Return, by SKU, how many shipped pieces the refunds have named from this moment on."""
+        pieces: Counter[str] = Counter()
+        for refund in self._refunds:
+            if refund.created_ms >= since_ms:
+                pieces.update({line.sku: line.quantity for line in refund.lines if not line.is_cancelled})
+        return pieces
+
+    def _given_up(self, line: OrderLine) -> int:
+        """Return how many pieces of a line the customer will not get."""
+        return line.cancelled + self.open_pieces(line)
 
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to refund for `count` more shipped pieces of a line."""
-        before = line.cancelled + self.pieces(line)
+        before = self._given_up(line) + self.pieces(line)
         return min(first_pieces(line, before + count) - first_pieces(line, before), self.left(line))
 
-    def may_ship(self, line: OrderLine) -> bool:
-        """Return whether pieces of a line may be shipped. They may not if its price has gone back, except as
+    def shippable(self, line: OrderLine) -> int:
+        """Return how many pieces of a line may be shipped. A piece may not if its price has gone back, except as
         goodwill."""
         order = self._order
         if not line.total:
-            return True
+            return line.open
         if self._by_others and order.refunded >= order.captured and self._by_others > self.unpaid().amount:
-            return False
+            return 0
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
-        return not is_reduced_to_nothing and self._pieces[line.sku] + line.cancelled < line.quantity
+        if is_reduced_to_nothing or self._pieces[line.sku] + line.cancelled >= line.quantity:
+            return 0
+        return line.open - self.open_pieces(line)
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
         """Return all that can still be refunded."""
         lines = (
-            RefundLine(line.sku, line.quantity - line.cancelled - self.pieces(line), left, is_cancelled)
+            RefundLine(line.sku, line.quantity - self._given_up(line) - self.pieces(line), left, is_cancelled)
             for line in self._order.lines
             if (left := self.left(line))
         )
@@ -110,7 +131,7 @@ class Refunded:
         shipping. The lines of `first` come first, with their numbers of pieces."""
         lines = {one.sku: one for one in first}
         for line in self._order.lines:
-            kept = line.total - first_pieces(line, line.cancelled + max(line.returned, self.pieces(line)))
+            kept = line.total - first_pieces(line, self._given_up(line) + max(line.returned, self.pieces(line)))
             amount = max(0, self.left(line) - kept)
             lines[line.sku] = replace(lines.get(line.sku) or RefundLine(line.sku, 0, 0), amount=amount)
         is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)

@@ -160,6 +160,45 @@ def test_a_broken_piece_that_was_refunded_does_not_pay_for_a_cancelled_one() -> 
         assert rules.order.refunded == 600
 
 
+def lose(rules: OrderRules, number: int, count: int) -> None:
+    assert rules.command(lambda draft: fulfilment_rules.lose(draft, number, (LineItem("cup", count),), ""))
+
+
+def test_a_refunded_piece_that_is_lost_and_cancelled_is_refunded_once() -> None:
+    with sold([Item(1000, 2, 0)]) as rules:
+        rules.ship("cup", 2)
+        rules.refund_line("cup", 1)
+        lose(rules, 1, 1)
+        rules.cancel_line("cup", 1)
+        assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
+        rules.deliver(1)
+        send_back(rules, "cup")
+        assert rules.order.refunded == 2000
+
+
+def test_a_refunded_piece_of_a_lost_parcel_is_not_shipped_again() -> None:
+    with sold([Item(1000, 3, 0)]) as rules:
+        rules.ship("cup", 3)
+        rules.refund_line("cup", 1)
+        lose(rules, 1, 3)
+        for count in (3, 2, 1):
+            rules.ship("cup", count)
+        assert rules.order.lines[0].shipped == 2
+        rules.cancel_line("cup", 1)
+        assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
+
+
+def test_a_refund_does_not_count_for_a_parcel_that_left_later() -> None:
+    with sold([Item(1000, 2, 0)]) as rules:
+        rules.ship("cup", 1)
+        rules.refund_line("cup", 1)
+        rules.wait(1)
+        rules.ship("cup", 1)
+        lose(rules, 2, 1)
+        rules.cancel_line("cup", 1)
+        assert rules.order.refunded == 2000
+
+
 def test_a_chargeback_gives_back_no_tax_of_goods_that_were_never_charged() -> None:
     with sold(LAMP_AND_BULB, capture=CaptureMode.MANUAL) as rules:
         rules.cancel_line("pot", 1)
