@@ -94,7 +94,8 @@ ORDER: Final = StateMachine(
     ),
     Transition(
         _O.CONFIRMED, _OE.CANCEL, _O.CANCELLING,
-        "nothing is shipped", "the payment will be voided or refunded",
+        "nothing is shipped, or all came back and cash on delivery is unpaid",
+        "the payment will be voided or refunded",
     ),
     Transition(
         _O.CANCELLING, _OE.SETTLE, _O.CANCELLED,

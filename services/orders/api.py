@@ -275,7 +275,7 @@ class OrderEndpoints:
         """Cancel an order
 
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
-        `cancelling`.
+        `cancelling`. With unpaid cash on delivery, it is possible again after all shipped goods were returned.
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")

@@ -18,8 +18,10 @@ from services.shared.problems import Problem
 
 def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) -> None:
     """Cancel the whole order. Its pieces go back on hand, except those that are `written_off`: they are broken or
-    missing. Raises `Problem`: `order_state`, also if part of the order is shipped; `not_in_order`, `invalid_body`."""
-    if any(line.shipped for line in draft.order.lines):
+    missing. Returned pieces do not count as shipped while cash on delivery is unpaid: such an order could never end
+    otherwise. Raises `Problem`: `order_state`, also if part of the order is shipped; `not_in_order`, `invalid_body`."""
+    is_unpaid = draft.order.is_due_on_delivery
+    if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
         raise Problem("order_state", "Part of the order is shipped: cancel the other lines, or return the goods")
     draft.advance(OrderEvent.CANCEL, reason=reason)
     draft.set(cancel_reason=reason)

@@ -185,7 +185,9 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
     it must be what is due. If the order has ended meanwhile, the money has to be refunded. Raises `Problem`:
     `not_found`, `order_state`, `total_changed`."""
     payment = draft.find(Payment, attempt)
-    is_late = payment.flow.may_arrive_late and payment.state is PaymentState.VOIDED
+    # The carrier may hand the cash over after the goods were returned and the order was cancelled.
+    is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
+    is_late = (payment.flow.may_arrive_late or is_collected) and payment.state is PaymentState.VOIDED
     if not payment.flow.is_by_hand:
         raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
     if not (is_late or payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED)):
@@ -193,7 +195,8 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
     if is_late and draft.live_payment is not None:
         other = f"payment {draft.order.live_payment}"
         raise Problem("order_state", f"The customer has chosen {other} since: mark that one, or send the money back")
-    due = min(payment.amount, draft.order.owed) if payment.state is PaymentState.AUTHORISED else payment.amount
+    is_cash = is_collected or payment.state is PaymentState.AUTHORISED
+    due = min(payment.amount, draft.order.owed) if is_cash else payment.amount
     if amount not in (None, due):
         detail = f"{amount_text(due, payment.currency)} are due: settle the difference with the customer first"
         raise field_problem("/amount", "total_changed", detail, problem="total_changed")

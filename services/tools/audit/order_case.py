@@ -49,6 +49,14 @@ class Case(Struct, frozen=True):
         return b"orders/%b/%d/%06d" % (kind.encode(), self.order.id, number)
 
 
+def is_returned_unpaid(case: Case) -> bool:
+    """Return whether an order with cash on delivery was cancelled after all its shipped goods had come back."""
+    order = case.order
+    is_cash = any(one.flow == "on_delivery" for one in case.payments)
+    is_back = all(line.returned == line.shipped for line in order.lines)
+    return is_cash and is_back and order.state in ("cancelling", "cancelled")
+
+
 def cancelled_worth(line: OrderLine) -> int:
     """Return the price of the cancelled goods of a line: their part of its total, rounded half up."""
     return (2 * line.total * line.cancelled + line.quantity) // (2 * line.quantity or 1)

@@ -13,7 +13,7 @@ from services.orders import job_handlers
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout import placement
 from services.orders.order.order_store import OrderStore
-from services.orders.order.unpaid_cash import UNPAID_CASH_MAX
+from services.orders.order.unpaid_cash import UNPAID_CASH, UNPAID_CASH_MAX
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.shared.store.ids import now_ms
@@ -165,6 +165,31 @@ async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
     assert not (await audit(store)).violations
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"})
     await paid.becomes(order, state="completed", payment_status="paid")
+
+
+async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_back(
+    paid: PaidShop, store: kvstore.Client
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    cup = {"lines": [{"sku": "cup", "quantity": 1}]}
+    await paid.did(paid.staff, path(order, "/cancel-lines"), {**cup, "reason": "x"})
+    await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, **cup})
+    await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await paid.did(paid.buyer, path(order, "/returns"), {**cup, "reason": "x"})
+    await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await problem(await paid.say(paid.buyer, path(order, "/cancel"), {"reason": "x"}), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]})
+    await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid.becomes(order, state="cancelled", captured=0)
+    count = await store.get(b"%b%d" % (UNPAID_CASH, order["user_id"]))
+    assert count is not None
+    assert int(count.value) == 0
+    assert not (await audit(store)).violations
+    # The carrier had the cash after all.
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"})
+    await codes_become(paid, order, "late_capture", "refund_by_hand")
+    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
+    await paid.becomes(order, state="cancelled", refunded=TOTAL // 2)
 
 
 async def test_one_account_cannot_empty_the_stock_with_cash_on_delivery(paid: PaidShop) -> None:
