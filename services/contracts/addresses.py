@@ -21,7 +21,7 @@ import phonenumbers
 from babel import Locale
 from msgspec import Meta, Struct
 
-from services.shared.problems import field_problem
+from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
 from services.shared.web.bodies import Name, RequestBody
 
@@ -91,7 +91,7 @@ class AddressInput(RequestBody, frozen=True):
 
 def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
     """Check an address, and return it as it is stored. `pointer` is the JSON pointer to the address in the body, for
-    error messages. Raises `Problem` `invalid_body`."""
+    error messages. Raises `Problem`: `invalid_body`, `unusable_value`."""
     if given.country not in COUNTRIES:
         raise field_problem(f"{pointer}/country", "invalid_value", "This is not a country of ISO 3166-1")
     country, rules = given.country, _rules_of(given.country)
@@ -100,15 +100,15 @@ def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
     if not (rules.form and rules.form.fullmatch(code)):  # most codes are typed as they are stored
         code = _postal_code(code, f"{pointer}/postal_code")
         if rules.needs_code and not code:
-            raise field_problem(f"{pointer}/postal_code", "missing", f"An address in {country} needs a postal code")
+            raise unusable_value(f"{pointer}/postal_code", "missing", f"An address in {country} needs a postal code")
         if code and rules.form and not rules.form.fullmatch(code):
             detail = f"A postal code of {country} looks like {rules.example}"
             raise field_problem(f"{pointer}/postal_code", "invalid_postal_code", detail)
     if rules.needs_region and not given.region.strip():
-        raise field_problem(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
+        raise unusable_value(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
     if rules.regions and given.region.strip().casefold() not in rules.regions:
         detail = f"This is not a state or province of {country}: give its name or its short form"
-        raise field_problem(f"{pointer}/region", "invalid_region", detail)
+        raise unusable_value(f"{pointer}/region", "invalid_region", detail)
     return msgspec.structs.replace(given, postal_code=code, phone=phone)
 
 

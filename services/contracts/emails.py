@@ -21,6 +21,9 @@ from services.shared.problems import field_problem
 
 EMAIL_BYTES_MAX: Final = 254  # the longest path of RFC 5321, without its angle brackets
 
+# For the API document. The format alone allows `=?` and reserved domains, which `checked_email` refuses.
+EMAIL_SCHEMA: Final = {"format": "email", "not": {"pattern": r"=\?|[@.]([Aa][Rr][Pp][Aa]|invalid|localhost|onion)$"}}
+
 # Some companies use `.local` in their own network. The library's
 # documentation says to change this list.
 SPECIAL_USE_DOMAIN_NAMES.remove("local")

@@ -78,7 +78,7 @@ _decode_body = Decoder(OrderBody).decode
 _OF_PLACING: Final = (
     "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
-    "amount_too_small", "too_many_declines", "payment_needs_account", *QuoteProblem,
+    "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value", *QuoteProblem,
 )  # fmt: skip
 
 
@@ -323,7 +323,7 @@ class OrderEndpoints:
         access=Access.SIGNED_IN,
         idempotent=True,
         condition=Condition.OFFERED,
-        problems=("order_state", "country_fixed"),
+        problems=("order_state", "country_fixed", "unusable_value"),
     )
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Answer:
         """Set the delivery address of an order

@@ -152,6 +152,7 @@ LINE_PROBLEMS: Final = {
 
 _AWAY: Final = N_("The shop does not answer at the moment. Try again in a few seconds.")
 _LATER: Final = N_("There were too many attempts. Wait a few minutes, then try again.")
+_OF_FIELDS: Final = ("invalid_body", "unusable_value")  # the error of each field says what is wrong
 _MARKED: Final = N_("Please correct the marked field.")
 _CHANGED: Final = N_("Your cart or a price has changed. Check the new total, then order again.")
 _OUTDATED: Final = N_("Something has changed meanwhile. Check the page, then try again.")
@@ -190,7 +191,7 @@ REFUSALS: Final = {
     "not_found": N_("There is nothing at this address, or you may not see it."),
     "forbidden": N_("Your account may not do this."),
     "malformed_request": N_("The request is not valid. Open the page again."),
-    "invalid_body": _MARKED,
+    **dict.fromkeys(_OF_FIELDS, _MARKED),
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
     "body_too_large": N_("This is too large. A picture may have at most 8 MiB."),
     "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture of at most 25 megapixels."),
@@ -284,7 +285,7 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
         return ""
     if not typed.strip() and "password" not in name and error.code != "percent_or_amount":
         return N_("Fill in this field.")
-    if refusal.code != "invalid_body":
+    if refusal.code not in _OF_FIELDS:
         return refusal_text(refusal)
     if name == "email":
         return N_("This is not an email address.")

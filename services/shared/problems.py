@@ -26,6 +26,7 @@ PROBLEMS: dict[str, Kind] = {
     "malformed_request": Kind(400, "The request is malformed"),
     "malformed_json": Kind(400, "The body is not JSON"),
     "invalid_body": Kind(422, "The body is not valid"),
+    "unusable_value": Kind(422, "A field has the documented form, but its value cannot be used"),
     "invalid_parameter": Kind(400, "A parameter is not valid"),
     "unsupported_media_type": Kind(415, "The body must be application/json"),
     "body_too_large": Kind(413, "The body is too large"),
@@ -210,6 +211,12 @@ class ProblemType(Struct, frozen=True):
 def field_problem(pointer: str, code: str, message: str, *, problem: str = "invalid_body") -> Problem:
     """Return a problem with one field of the body."""
     return Problem(problem, message, errors=(FieldError(pointer, code, message),))
+
+
+def unusable_value(pointer: str, code: str, message: str) -> Problem:
+    """Return a problem with a field that breaks a rule from outside the API document, such as a rule of a payment
+    provider or of a country's post. The endpoint has to declare `unusable_value`."""
+    return field_problem(pointer, code, message, problem="unusable_value")
 
 
 def parameter_problem(name: str, code: str, message: str, place: Literal["query", "path"] = "query") -> Problem:

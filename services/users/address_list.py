@@ -53,7 +53,7 @@ class PostalAddresses:
         return await self._stored(await self._store.get(address_key(user_id, address_id)))
 
     async def add(self, user_id: int, given: AddressInput, origin: Origin) -> Address:
-        """Add an address to the list. Raises `Problem`: `too_many_addresses`, `invalid_body`."""
+        """Add an address to the list. Raises `Problem`: `too_many_addresses`, `invalid_body`, `unusable_value`."""
         given = checked_address(given)
 
         async def body(txn: kvstore.Transaction) -> Address:
@@ -76,7 +76,7 @@ class PostalAddresses:
         self, user_id: int, address_id: int, given: AddressInput, origin: Origin, check: Callable[[int], None]
     ) -> Address:
         """Replace an address. `check` gets its revision, and may raise. Raises `Problem`: `not_found`,
-        `invalid_body`."""
+        `invalid_body`, `unusable_value`."""
         given = checked_address(given)
 
         async def body(txn: kvstore.Transaction) -> Address:

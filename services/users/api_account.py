@@ -187,7 +187,7 @@ class MyAccountApi:
         "/v1/users/me/addresses",
         {201: AddressBody},
         access=Access.SIGNED_IN,
-        problems=("too_many_addresses", "not_found"),
+        problems=("too_many_addresses", "not_found", "unusable_value"),
     )
     async def add_address(self, call: Call, body: AddressInput) -> web.Response:
         """Add a postal address"""
@@ -206,6 +206,7 @@ class MyAccountApi:
         {200: AddressBody},
         access=Access.SIGNED_IN,
         condition=Condition.REQUIRED,
+        problems=("unusable_value",),
     )
     async def change_address(self, call: Call, id: Id, body: AddressInput) -> web.Response:
         """Replace a postal address"""

@@ -6,6 +6,7 @@ from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct
 
+from services.contracts.emails import EMAIL_SCHEMA
 from services.shared.web.bodies import Name, RequestBody, Text
 from services.shared.web.tokens import Role
 from services.users.mail_jobs import TOKEN_CHARS_MAX
@@ -13,9 +14,7 @@ from services.users.passwords import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN
 from services.users.sessions import REFRESH_TOKEN_CHARS_MAX
 
 # This is an approximation for the API document. `checked_email` decides which emails are valid.
-Email = Annotated[
-    str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema={"format": "email"})
-]
+Email = Annotated[str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
 NewPassword = Annotated[
     str,
     Meta(

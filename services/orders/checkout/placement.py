@@ -36,7 +36,7 @@ import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.currencies import amount_text
-from services.contracts.emails import EMAIL_BYTES_MAX, checked_email
+from services.contracts.emails import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
 from services.contracts.orders import LINES_MAX, is_guest
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredProduct
@@ -108,7 +108,9 @@ class OrderLineInput(LineItemInput, frozen=True):
 class ContactInput(RequestBody, frozen=True):
     """Where the mails about an order go, and their language."""
 
-    email: Annotated[str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"])]
+    email: Annotated[
+        str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
+    ]
     language: Annotated[
         str, Meta(pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z", description="A language tag.", examples=["en"])
     ] = "en"
@@ -201,7 +203,7 @@ class OrderPlacement:
         """Place an order. Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
-        `contended`, `invalid_token`, and those of `Pricing.terms` and `Terms.price`."""
+        `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
         if (given.lines is UNSET) is (given.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if given.cart_id is UNSET and given.cart_version is not UNSET:
@@ -426,7 +428,8 @@ class OrderPlacement:
 
 
 def _personal_part(given: OrderInput) -> ShipTo | None:
-    """Return the checked addresses and contact of an order, if it has any. Raises `Problem` `invalid_body`."""
+    """Return the checked addresses and contact of an order, if it has any. Raises `Problem`: `invalid_body`,
+    `unusable_value`."""
     contact, bill_to = given.contact, None
     if given.ship_to is UNSET:
         if contact is not UNSET or given.bill_to is not UNSET:

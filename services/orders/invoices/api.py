@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, ClassVar, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -32,7 +32,7 @@ from services.orders.invoices.records import (
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import ShipTo
 from services.orders.prices.records import NEW_VERSION
-from services.shared.problems import Problem, field_problem
+from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
 from services.shared.store.ids import ID_MAX, Id, Moment
 from services.shared.store.owners import Service
@@ -53,6 +53,10 @@ DocumentNumber = Annotated[int, Meta(ge=1, le=ID_MAX)]
 
 class InvoicingInput(RequestBody, frozen=True):
     """The seller's details, and the other settings of `Invoicing`. Send a `vat_id`, a `tax_number`, or both."""
+
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "anyOf": [{"required": [name], "properties": {name: {"type": "string"}}} for name in ("vat_id", "tax_number")]
+    }
 
     address: AddressInput
     vat_id: Annotated[str, Meta(pattern=r"\A[A-Z]{2}[A-Z0-9+*.-]{2,20}\Z", examples=["DE123456789"])] | None = None
@@ -88,7 +92,13 @@ class InvoiceApi:
             raise Problem("not_found", "The shop writes no invoices. Staff switch them on with PUT /v1/invoicing")
         return tagged_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
 
-    @put("/v1/invoicing", {200: Invoicing}, access=Access.STAFF, condition=Condition.OFFERED)
+    @put(
+        "/v1/invoicing",
+        {200: Invoicing},
+        access=Access.STAFF,
+        condition=Condition.OFFERED,
+        problems=("unusable_value",),
+    )
     async def put_invoicing(self, call: Call, body: InvoicingInput) -> web.Response:
         """Set the seller's details, and switch invoices on or off
 
@@ -170,15 +180,15 @@ class InvoiceApi:
 
 
 def checked_invoicing(given: InvoicingInput) -> StoredInvoicing:
-    """Return the settings as they are stored. Raises `Problem` `invalid_body`."""
+    """Return the settings as they are stored. Raises `Problem`: `invalid_body`, `unusable_value`."""
     if not (given.vat_id or given.tax_number):
         raise field_problem("/vat_id", "needs_tax_id", "An invoice needs the seller's VAT id or tax number")
     if given.vat_id and given.vat_id[:2] not in _VAT_COUNTRIES:
-        raise field_problem("/vat_id", "invalid_value", "A VAT id begins with the code of its country")
+        raise unusable_value("/vat_id", "invalid_value", "A VAT id begins with the code of its country")
     try:
         ZoneInfo(given.time_zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        raise field_problem("/time_zone", "invalid_value", "Give a time zone like Europe/Berlin") from None
+        raise unusable_value("/time_zone", "invalid_value", "Give a time zone like Europe/Berlin") from None
     address = body_of(PostalAddress, checked_address(given.address, "/address"))
     seller = Seller(address, given.vat_id or "", given.tax_number or "", given.exemption or "", given.footer or "")
     return StoredInvoicing(seller, given.is_on, given.time_zone, given.keep_years)

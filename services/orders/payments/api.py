@@ -11,7 +11,7 @@ they come before that answer: the job that sent the request stays until the answ
 from __future__ import annotations
 
 import time
-from typing import Annotated, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from aiohttp import web
 from msgspec import Meta
@@ -127,6 +127,14 @@ class RefundLineInput(RequestBody, frozen=True):
     amount: Amount | None = None
 
 
+def _given(name: str) -> dict[str, Any]:
+    """Return the JSON Schema of an object in which this number is neither missing nor null."""
+    return {"required": [name], "properties": {name: {"type": "integer"}}}
+
+
+_RefundLine = Annotated[RefundLineInput, Meta(extra_json_schema={"oneOf": [_given("quantity"), _given("amount")]})]
+
+
 class RefundInput(RequestBody, frozen=True):
     """A refund. It names `lines`, an amount of the `shipping` costs, or both. Or it has only an `amount`. That is
     goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
@@ -134,8 +142,15 @@ class RefundInput(RequestBody, frozen=True):
 
     With `to_credit` the customer gets store credit, however the order was paid."""
 
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "anyOf": [
+            {"properties": {"amount": {"type": "null"}}},
+            {"properties": {"lines": {"type": "null"}, "shipping": {"type": "null"}}},
+        ]
+    }
+
     reason: Text
-    lines: Annotated[tuple[RefundLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)] | None = None
+    lines: Annotated[tuple[_RefundLine, ...], Meta(min_length=1, max_length=LINES_MAX)] | None = None
     shipping: Amount | None = None
     amount: Amount | None = None
     to_credit: bool = False
@@ -180,6 +195,7 @@ class PaymentEndpoints:
             "payment_needs_account",
             "payment_method_unavailable",
             "amount_too_small",
+            "unusable_value",
         ),
     )
     async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Answer:

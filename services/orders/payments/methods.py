@@ -10,7 +10,7 @@ from aiohttp import web
 from services.contracts.orders import CaptureMode, PaymentFlow, PaymentMethodBody
 from services.orders.payments.loading import OpenProvider, by_name
 from services.orders.payments.provider import Ability, Method, Provider
-from services.shared.problems import field_problem
+from services.shared.problems import field_problem, unusable_value
 from services.shared.web.connections import outgoing
 
 
@@ -40,7 +40,7 @@ class PaymentMethods:
 
     def chosen(self, name: str, token: str, capture: CaptureMode, pointer: str = "") -> Method:
         """Return the method of this name, or without a name the first one. `pointer` is the place of the payment in the
-        request. Raises `Problem`: `payment_method_unavailable`, `invalid_body`."""
+        request. Raises `Problem`: `payment_method_unavailable`, `unusable_value`."""
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         if provider is None:
             code = "payment_method_unavailable"
@@ -48,7 +48,7 @@ class PaymentMethods:
         method = provider.method
         if bool(token) is not (method.flow is PaymentFlow.TOKEN):
             detail = f"A payment with {method.name} {'takes no' if token else 'needs a'} token"
-            raise field_problem(f"{pointer}/token", "invalid_value", detail)
+            raise unusable_value(f"{pointer}/token", "invalid_value", detail)
         if capture is CaptureMode.MANUAL and (method.flow.is_by_hand or Ability.CAPTURE_LATER not in method.abilities):
-            raise field_problem(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
+            raise unusable_value(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
         return method

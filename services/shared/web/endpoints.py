@@ -418,14 +418,14 @@ def _key_of(request: web.Request, *, is_shared: bool) -> str:
         raise Problem("idempotency_key_required", detail)
     if not _KEY.match(key):
         raise Problem("invalid_idempotency_key", "An Idempotency-Key is 1 to 255 visible ASCII characters")
-    if is_shared and len(key) < _SHARED_KEY_CHARS_MIN:
-        detail = f"Without an account, an Idempotency-Key needs at least {_SHARED_KEY_CHARS_MIN} random characters"
+    if is_shared and len(key) < SHARED_KEY_CHARS_MIN:
+        detail = f"Without an account, an Idempotency-Key needs at least {SHARED_KEY_CHARS_MIN} random characters"
         raise Problem("invalid_idempotency_key", detail)
     return key
 
 
 _KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # other APIs also allow 255 characters
-_SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the answer
+SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the answer
 _ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
 _IN_PATH: Final = re.compile(r"\{([a-z_]+)\}")
 _TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from services.shared.problems import PROBLEMS, ProblemBody
-from services.shared.web.endpoints import Access, Api, Bound, Condition, Endpoint, EventStream
+from services.shared.web.endpoints import SHARED_KEY_CHARS_MIN, Access, Api, Bound, Condition, Endpoint, EventStream
 from services.shared.web.etags import IF_MATCH_PATTERN
 from services.shared.web.openapi_links import links_of
 from services.shared.web.tokens import Audience
@@ -196,6 +196,7 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
             for name, schema in fields.items()
         ]
     if declared.idempotent:
+        least = SHARED_KEY_CHARS_MIN if declared.access is Access.ANYONE else 1
         parameters.append(
             {
                 "name": "Idempotency-Key",
@@ -203,7 +204,12 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                 "required": True,
                 "description": "A random value of your choice. Use a new one for each new request. If you repeat a "
                 "request, use the same one.",
-                "schema": {"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]{1,255}$"},
+                "schema": {
+                    "type": "string",
+                    "minLength": least,
+                    "maxLength": 255,
+                    "pattern": f"^[!-~]{{{least},255}}$",
+                },
             }
         )
     if declared.condition is not Condition.NONE:

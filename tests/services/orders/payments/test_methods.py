@@ -73,8 +73,8 @@ async def test_an_amount_is_offered_and_taken_only_where_it_can_be_paid(paid: Pa
     for payment, code in (
         ({"provider": "sandbox_page"}, "amount_too_small"),
         ({"provider": "nobody"}, "payment_method_unavailable"),
-        ({"provider": "sandbox"}, "invalid_body"),
-        ({"provider": "bank_transfer", "token": "tok_ok"}, "invalid_body"),
+        ({"provider": "sandbox"}, "unusable_value"),
+        ({"provider": "bank_transfer", "token": "tok_ok"}, "unusable_value"),
     ):
         body = {"lines": [{"sku": "pin", "quantity": 1}], "payment": payment}
         await problem(await paid.say(paid.buyer, "/v1/orders", body), 422, code)
