@@ -80,12 +80,12 @@ def audit(
 
 @main.command("check-provider")
 @click.argument("provider")
-@click.option("--token", default="", help="A test card that succeeds, if the provider takes tokens.")
-@click.option("--declined-token", default="", help="A test card that is declined.")
+@click.option("--card", default="", help="The token of a test card that succeeds, if the provider takes tokens.")
+@click.option("--declined-card", default="", help="The token of a test card that is declined.")
 @click.option("--amount", type=click.IntRange(4), default=1000, show_default=True, help="Each payment, in minor units.")
 @click.option("--currency", default="EUR", show_default=True, help="The currency of the payments.")
 @click.option("--psp-url", envvar="SANDBOX_PSP_URL", default=SANDBOX_URL, help="Address of the sandbox provider.")
-def check_provider(provider: str, psp_url: str, **options: Any) -> None:
+def check_provider(provider: str, psp_url: str, card: str, declined_card: str, **options: Any) -> None:
     """Test the adapter of a payment provider.
 
     PROVIDER is a name, or module:function. The tests make about 15 payments, so use a test account. If a payment needs
@@ -96,6 +96,7 @@ def check_provider(provider: str, psp_url: str, **options: Any) -> None:
     from services.orders.payments.loading import load_providers
     from services.tools.check_provider import run_checks
 
+    options |= {"token": card, "declined_token": declined_card}
     sys.exit(0 if uvloop.run(run_checks(load_providers([provider], psp_url)[0], **options)) else 1)
 
 
