@@ -12,7 +12,7 @@ operation stays open, so its outcome is unknown as well.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from random import Random
 from typing import Protocol, TypeVar
 
@@ -100,3 +100,11 @@ async def establish(kv: Client, puts: Sequence[Put], timeout_s: float) -> None:
     """Write the first state once. A repeated attempt finds it and changes nothing."""
     absent = Compare(puts[0].key, Target.VERSION, Relation.EQUAL, 0)
     await insist(lambda: kv.txn(compare=[absent], success=puts, timeout=timeout_s))
+
+
+async def all_ended(steps: Iterable[Awaitable[None]]) -> None:
+    """Run the steps together. Raise the first failure only when all have ended, so that no thread of a script outlives
+    the loop."""
+    for failure in await asyncio.gather(*steps, return_exceptions=True):
+        if failure is not None:
+            raise failure

@@ -3,12 +3,11 @@ have their own drivers."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from random import Random
 
 from kvstore import Client
-from tests.workloads.base import Workload
+from tests.workloads.base import Workload, all_ended
 
 
 async def drive(clients: Sequence[Client], workloads: Sequence[Workload], chance: Random, steps: int) -> None:
@@ -21,9 +20,13 @@ async def drive(clients: Sequence[Client], workloads: Sequence[Workload], chance
         nonlocal left
         while left > 0:
             left -= 1
-            await own_chance.choice(workloads).step(kv, worker, own_chance)
+            try:
+                await own_chance.choice(workloads).step(kv, worker, own_chance)
+            except Exception:
+                left = 0
+                raise
 
     workers = [work(number, kv, Random(chance.getrandbits(64))) for number, kv in enumerate(clients)]
-    await asyncio.gather(*workers)
+    await all_ended(workers)
     for workload in workloads:
         await workload.finish(clients[0])

@@ -20,6 +20,7 @@ from tests.checkers.linearizability import check
 from tests.checkers.redis_keys import Block, Command, RedisModel
 from tests.checkers.verdict import Inconsistent
 from tests.fakes.gateway import OwnGateway, RedisClient
+from tests.workloads.base import all_ended
 from tests.workloads.redis_calls import Gateways, answered, failure_in, insist
 
 # With more, or with more unknown outcomes, the search for an order takes long.
@@ -97,7 +98,7 @@ class RedisKeysWorkload:
             acts = [self._come_and_go, *[partial(self._change_watched, read=(b"GET", b"s"))] * 2]
         else:
             acts = [self._step] * chance.randint(1, TOGETHER_MAX)
-        await asyncio.gather(*map(use, acts))
+        await all_ended(map(use, acts))
 
     async def _step(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
         kind = chance.random()
