@@ -18,6 +18,7 @@ import kvstore
 from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import error_reply
+from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
 from tests.cluster.harness import until
 from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
@@ -119,11 +120,11 @@ async def test_a_client_may_wait_longer_than_the_store_has_for_a_command(
 
 async def test_a_client_that_has_gone_takes_nothing(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
-        async with client(opened) as gone:
-            waiting = asyncio.ensure_future(gone.blpop(["queue"], 0))
-            await _until_blocked(opened, 1)
-            waiting.cancel()
-            await gone.aclose(close_connection_pool=True)
+        # Not redis-py: it can miss that its call was cancelled, and then it connects and waits again.
+        _, gone = await asyncio.open_connection(*split_address(opened.address))
+        gone.write(b"BLPOP queue 0\r\n")
+        await _until_blocked(opened, 1)
+        gone.close()
         await _until_blocked(opened, 0)
         await redis.rpush("queue", "a")
         assert await redis.lrange("queue", 0, -1) == ["a"]
