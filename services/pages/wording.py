@@ -233,6 +233,10 @@ REFUSALS: Final = {
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
     "country_fixed": N_("Tax and shipping were calculated for another country. Cancel the order, and order again."),
     "too_many_notes": N_("The order cannot have more notes."),
+    "amount_not_due": N_(
+        "Another amount is due. If more has come, send the difference back. If less has come, wait for the rest."
+        " Then mark the amount that is due."
+    ),
     "amount_too_large": N_("The amount is too large."),
     "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),
     "internal": N_("The shop has made a mistake. Please try again later."),

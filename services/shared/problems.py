@@ -99,6 +99,7 @@ PROBLEMS: dict[str, Kind] = {
     "order_state": Kind(409, "The order's state does not allow this"),
     "not_in_order": Kind(422, "The order does not have this product, or has fewer pieces of it"),
     "total_changed": Kind(409, "The total has changed"),
+    "amount_not_due": Kind(409, "Another amount is due"),
     "payment_in_progress": Kind(409, "Another payment of this order is in progress"),
     "too_many_payments": Kind(409, "The order has too many payment attempts"),
     "too_many_declines": Kind(429, "Too many cards were declined", retryable=True),

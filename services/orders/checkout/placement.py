@@ -305,7 +305,7 @@ class OrderPlacement:
             raise _total_changed(order, "expected_currency")
         payment, how = None, given.payment
         if how is not UNSET and order.total:
-            method = self._methods.chosen(how.provider, how.token, how.capture, "/payment")
+            method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
             payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
         return products, order, payment
 

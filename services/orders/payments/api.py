@@ -72,7 +72,7 @@ ReturnUrl = Annotated[
         max_length=500,
         pattern=r"\Ahttps?://[!-~]+\Z",
         description="The page to which the provider sends the customer back. The order's id takes the place of "
-        "`{order_id}` in it.",
+        "`{order_id}` in it. Some providers need it, such as `stripe`.",
     ),
 ]
 
@@ -216,7 +216,7 @@ class PaymentEndpoints:
 
         def pay(draft: Draft) -> Payment:
             body.check_allowed(call.caller)
-            method = self._methods.chosen(body.provider, body.token, body.capture)
+            method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
@@ -287,13 +287,16 @@ class PaymentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.OFFERED,
-        problems=("order_state", "total_changed"),
+        problems=("order_state", "amount_not_due"),
     )
     async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
         """Mark a bank transfer or cash on delivery as paid
 
-        The amount must be the one that is due. If a transfer comes after its order has ended, mark it all the same.
-        Then the order gets a refund, which staff have to send.
+        The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
+        the rest. Then mark the amount that is due.
+
+        If a transfer comes after its order has ended, mark it all the same. Then the order gets a refund, which staff
+        have to send.
         """
         rule = payment_rules.mark_paid
         return await self._orders.change(call.command, call.caller, id, rule, attempt, body.amount, body.reference)

@@ -38,7 +38,7 @@ class PaymentMethods:
             if amount in one.amounts(currency)
         ]
 
-    def chosen(self, name: str, token: str, capture: CaptureMode, pointer: str = "") -> Method:
+    def chosen(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
         """Return the method of this name, or without a name the first one. `pointer` is the place of the payment in the
         request. Raises `Problem`: `payment_method_unavailable`, `unusable_value`."""
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
@@ -51,4 +51,7 @@ class PaymentMethods:
             raise unusable_value(f"{pointer}/token", "invalid_value", detail)
         if capture is CaptureMode.MANUAL and (method.flow.is_by_hand or Ability.CAPTURE_LATER not in method.abilities):
             raise unusable_value(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
+        if method.needs_return_url and not return_url:
+            detail = f"A payment with {method.name} needs the address to which the customer comes back"
+            raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
         return method

@@ -183,7 +183,7 @@ def capture(draft: Draft, attempt: int, amount: int | None = None) -> Payment:
 def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) -> Payment:
     """Record that the money of a bank transfer, or the cash, has come. `amount` is what staff have got, in minor units:
     it must be what is due. If the order has ended meanwhile, the money has to be refunded. Raises `Problem`:
-    `not_found`, `order_state`, `total_changed`."""
+    `not_found`, `order_state`, `amount_not_due`."""
     payment = draft.find(Payment, attempt)
     # The carrier may hand the cash over after the goods were returned and the order was cancelled.
     is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
@@ -197,9 +197,11 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
         raise Problem("order_state", f"The customer has chosen {other} since: mark that one, or send the money back")
     is_cash = is_collected or payment.state is PaymentState.AUTHORISED
     due = min(payment.amount, draft.order.owed) if is_cash else payment.amount
-    if amount not in (None, due):
-        detail = f"{amount_text(due, payment.currency)} are due: settle the difference with the customer first"
-        raise field_problem("/amount", "total_changed", detail, problem="total_changed")
+    if amount is not None and amount != due:
+        advice = "send {} back" if amount > due else "wait for the missing {}"
+        advice = advice.format(amount_text(abs(amount - due), payment.currency))
+        detail = f"{amount_text(due, payment.currency)} are due: {advice}, and then mark the amount that is due"
+        raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
     charge = Charge(payment.charge, payment.currency, payment.amount, due, 0)
     if is_late:
         arrived_late(draft, attempt, charge)

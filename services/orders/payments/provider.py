@@ -68,6 +68,7 @@ class Method(Struct, frozen=True, kw_only=True):
     - `abilities` has at least one of `CAPTURE_AT_ONCE` and `CAPTURE_LATER`.
     - `currencies`: the currencies that the provider takes. If it is empty, it takes all.
     - `least`, `most`: the smallest and the largest amount of a payment, by currency. "" stands for all others.
+    - `needs_return_url`: the provider refuses a payment without `Authorise.return_url`.
     - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
     - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
     - `calls_per_s`: all workers together call the adapter at most this often. 0 means no limit.
@@ -81,6 +82,7 @@ class Method(Struct, frozen=True, kw_only=True):
     currencies: frozenset[str] = frozenset()
     least: Mapping[str, int] = {}
     most: Mapping[str, int] = {}
+    needs_return_url: bool = False
     keys_kept_ms: int = 0
     pay_within_ms: int = 0
     calls_per_s: float = 0

@@ -238,7 +238,7 @@ class Customer:
     def _payment(self, number: int) -> dict[str, Any]:
         """Return the body of a customer's payment. The first one has the number 0."""
         if self._providers and number == 0:
-            return {"provider": self._chance.choice(self._providers)}
+            return {"provider": self._chance.choice(self._providers), "return_url": "https://shop.example.com/back"}
         tokens: Sequence[str] = GOOD
         if number == 0 or self._happens(0.3):
             (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])

@@ -215,7 +215,7 @@ class Staff:
         for action in await self._actions(order_id, "mark_paid"):
             path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": action["amount"], "reference": "receipt 1"}
             await self._change(
-                "payment", path, order_id, action["number"], body=body, allowed=(*_OVERTAKEN, "total_changed")
+                "payment", path, order_id, action["number"], body=body, allowed=(*_OVERTAKEN, "amount_not_due")
             )
 
     async def _actions(self, order_id: int, name: str) -> list[Any]:

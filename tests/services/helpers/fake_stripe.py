@@ -27,6 +27,7 @@ from services.orders.payments.provider import Authorise, Lookup, Operation, Requ
 from tests.patience import PATIENCE_S
 
 API_KEY, WEBHOOK_SECRET = "sk_test_fake", "whsec_fake"
+RETURN_URL = "https://shop.example/back"
 GOOD_CARD = "4242424242424242"
 Json = dict[str, Any]
 _numbers = count(1)
@@ -254,6 +255,10 @@ class FakeStripe:
         raise _Refused(404, f"Unrecognized request URL: {path}")
 
     def _open(self, asked: Json) -> Json:
+        if asked.get("managed_payments", {}).get("enabled", True):  # as in a new account
+            raise _Refused(400, "Unsupported parameter: payment_method_types. Managed Payments handles it.")
+        if not asked.get("success_url"):
+            raise _Refused(400, "Missing required param: success_url.")
         (item,) = asked["line_items"]
         session = _new("checkout.session", "cs_test", status="open", payment_status="unpaid", payment_intent=None)
         session |= {name: asked[name] for name in ("mode", "metadata", "payment_method_types")}
@@ -300,7 +305,7 @@ class StripeRig(Rig):
 
 def a_payment(*, capture: bool = True) -> Authorise:
     key = request_key(next(_numbers), 1, Operation.AUTHORISE)
-    return Authorise(key=key, amount=1000, currency="EUR", reference="Order", capture=capture)
+    return Authorise(key=key, amount=1000, currency="EUR", reference="Order", return_url=RETURN_URL, capture=capture)
 
 
 async def paid_at(fake: FakeStripe, card: str = GOOD_CARD) -> Lookup:

@@ -25,6 +25,7 @@ from typing import Any, Final, Generic, TypeVar
 import aiohttp
 import msgspec
 import stripe
+import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -103,6 +104,7 @@ STRIPE: Final = Method(
     currencies=frozenset(_LEAST),
     least=_LEAST,
     most={"": 99_999_999},
+    needs_return_url=True,
     keys_kept_ms=24 * 3_600_000,
     # Stripe allows an account about 100 requests a second. Most calls are one request, and a refund is three.
     calls_per_s=25,
@@ -122,6 +124,8 @@ _REFUND_STATES: Final = {
 }
 _DISPUTES_WITH_MONEY: Final = ("needs_response", "under_review", "lost")
 _DISPUTES_WITHOUT: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
+
+log = structlog.get_logger("services.orders")
 
 
 # --- the fields of Stripe's objects that the adapter uses -------------------------------------------------------------
@@ -374,6 +378,10 @@ class StripeProvider:
         parameters: stripe.params.checkout.SessionCreateParams = {
             "mode": "payment",
             "payment_method_types": ["card"],
+            # New accounts have this on. Then Stripe would be the seller and add tax, and it refuses this request.
+            "managed_payments": {"enabled": False},
+            "success_url": request.return_url,
+            "cancel_url": request.return_url,
             "adaptive_pricing": {"enabled": False},  # the customer pays in the order's currency
             "line_items": [
                 {
@@ -392,8 +400,6 @@ class StripeProvider:
                 "metadata": {KEY_FIELD: request.key},
             },
         }
-        if request.return_url:
-            parameters["success_url"] = parameters["cancel_url"] = request.return_url
         sent = self._api.v1.checkout.sessions.create_async(parameters, {"idempotency_key": request.key})
         try:
             return await self._session_result(await _change(sent, _Session))
@@ -626,7 +632,9 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     """Return the adapter, with STRIPE_API_KEY and STRIPE_WEBHOOK_SECRETS. Raises `kvstore.StartupError`."""
     api_key = _secret("STRIPE_API_KEY", r"[sr]k_\w+", "a secret key of your Stripe account, sk_… or rk_…")
     secrets = _secret("STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "the secret of your webhook, whsec_…")
-    rate = variable("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if "_test_" in api_key() else STRIPE.calls_per_s)
+    if is_test := "_test_" in api_key():
+        log.warning("STRIPE_API_KEY is a test key: anybody can pay with a test card, and no money comes")
+    rate = variable("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
     if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):
         raise kvstore.StartupError(f"STRIPE_CALLS_PER_S must be a whole number from 1 to 99999, not {rate!r}")
     return StripeProvider(session, api_key, lambda: secrets().split(), method=replace(STRIPE, calls_per_s=int(rate)))

@@ -130,7 +130,9 @@ async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidSho
     await problem(await paid.say(paid.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
     mark, money = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
     await problem(await paid.say(paid.buyer, mark, money), 403, "forbidden")
-    await problem(await paid.say(paid.staff, mark, {**money, "amount": TOTAL - 1}), 409, "total_changed")
+    for amount, advice in ((TOTAL - 1, "wait for the missing 0.01 EUR"), (TOTAL + 50, "send 0.50 EUR back")):
+        refused = await problem(await paid.say(paid.staff, mark, {**money, "amount": amount}), 409, "amount_not_due")
+        assert advice in refused["detail"]
     assert (await paid.did(paid.staff, mark, money))["reference"] == "statement 7"
     await problem(await paid.say(paid.staff, mark, money), 409, "order_state")
     await paid.becomes(order, state="confirmed", payment_status="paid")

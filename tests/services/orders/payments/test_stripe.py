@@ -30,6 +30,7 @@ from services.orders.payments.provider import (
 from services.shared.store.ids import now_ms
 from services.tools.audit.run import audit
 from tests.services.helpers.fake_stripe import (
+    RETURN_URL,
     FakeStripe,
     StripeRig,
     a_payment,
@@ -39,6 +40,7 @@ from tests.services.helpers.fake_stripe import (
     signed,
 )
 from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import problem
 
 
 @pytest.fixture
@@ -164,7 +166,9 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
 ) -> None:
     async def sold() -> tuple[dict[str, Any], str]:
         order = await paid.placed()
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "stripe"})
+        payments = f"/v1/orders/{order['id']}/payments"
+        await problem(await paid.say(paid.buyer, payments, {"provider": "stripe"}), 422, "unusable_value")
+        await paid.did(paid.buyer, payments, {"provider": "stripe", "return_url": RETURN_URL})
         intent = await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
         headers, body = signed(fake.events[-1])
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
