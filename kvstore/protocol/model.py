@@ -738,13 +738,14 @@ class RangeResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     def __bool__(self) -> bool:
         return self.count > 0
 
-    def is_from_backup(self, record: Record) -> bool:
-        """Return whether a record of this result comes from a backup, and was not written since the restore.
+    def is_from_backup(self, record: Record | None) -> bool:
+        """Return whether a record of this result comes from a backup, and was not written since the restore. None
+        stands for a missing record: a restore may have lost it.
 
         A restored store begins 10,000,000,000 revisions above its backup, and a recovery skips as many. So this is also
         true after a recovery, and for a record that is older than that many changes.
         """
-        return self.revision - record.mod_revision >= RESTORED_AHEAD
+        return self.revision - (record.mod_revision if record is not None else 0) >= RESTORED_AHEAD
 
 
 class AddResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=4):

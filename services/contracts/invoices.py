@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from datetime import date
 from enum import StrEnum
+from typing import Final
 
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.prices import PriceMode, Taxed
 from services.shared.store.ids import Timestamp
+
+# A restore may lose documents, so a new series begins after it. Its first number is the time in seconds since 1970,
+# followed by 000001. No shop issues a million documents a second, so no earlier series has come that far.
+_SERIES_STEP: Final = 10**6
+_LATER_SERIES: Final = 10**15  # such numbers are at least this
 
 
 class Seller(Struct, frozen=True):
@@ -73,7 +79,7 @@ class Reference(Struct, frozen=True):
 class Summary(Struct, frozen=True):
     """A document without its lines. No amount is negative: `kind` says which way the money went.
 
-    - `number`: all documents of the shop have one series, which begins with 1 and has no gaps.
+    - `number`: all documents have one series, which begins with 1 and has no gaps. A restore begins a new one.
     - `issued_on`: the day of `issued_at` in the shop's time zone. A higher number never has an earlier `issued_at`.
     - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a refund by other means.
     - `refund`: the number of the order's refund, or 0.
@@ -139,5 +145,16 @@ class DocumentBody(Document, frozen=True):
 
 
 def number_text(number: int) -> str:
-    """Return the number of a document as it is printed: "000042"."""
-    return f"{number:06}"
+    """Return the number of a document as it is printed: "000042", or "1798302602-000042" after a restore."""
+    series, place = divmod(number, _SERIES_STEP)
+    return f"{series}-{place:06}" if number >= _LATER_SERIES else f"{number:06}"
+
+
+def before_series(now_ms: int) -> int:
+    """Return the number before the first one of a series that begins now."""
+    return now_ms // 1000 * _SERIES_STEP
+
+
+def begins_series(number: int) -> bool:
+    """Return whether a series after a restore may begin with this number."""
+    return number >= _LATER_SERIES and number % _SERIES_STEP == 1

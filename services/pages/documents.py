@@ -22,7 +22,7 @@ from services.shared.web import paging
 
 _SETTINGS: Final = "/v1/invoicing"
 _SHOWN: Final = 50
-_DOCUMENT: Final = rf"/orders/{ID}/documents/{{number:[1-9][0-9]{{0,14}}}}"
+_DOCUMENT: Final = rf"/orders/{ID}/documents/{{number:[1-9][0-9]{{0,15}}}}"
 
 
 async def show_document(visit: Visit) -> View:

@@ -22,7 +22,6 @@ from services.orders.invoices.records import (
 )
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import now_ms, order_number, parse_moment
-from services.shared.store.records import read_values
 
 DOCUMENTS_MAX: Final = 100_000  # some 20 MB, which the service and the pages hold in memory
 _PAGE: Final = 500  # other requests wait while a page becomes rows
@@ -43,15 +42,16 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     if waiting and max(counter.issued_ms, decode_cause(waiting[0].value).at_ms) < to_ms <= now_ms():
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
     first, end = [await _first_from(store, at_ms, counter.number) for at_ms in (from_ms, to_ms)]
-    if end - first > DOCUMENTS_MAX:
-        detail = f"The period has {end - first} documents, and a file at most {DOCUMENTS_MAX}: choose a shorter one"
+    count = (await store.range(summary_key(first), summary_key(end), count_only=True)).count if first < end else 0
+    if count > DOCUMENTS_MAX:
+        detail = f"The period has {count} documents, and a file at most {DOCUMENTS_MAX}: choose a shorter one"
         raise parameter_problem("issued_to", "period_too_long", detail)
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_ALL)  # so a semicolon begins no new cell, whatever the reader expects
     writer.writerow(COLUMNS)
     while first < end:  # summaries never change, so the pages need no common revision
         page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE)).records
-        assert page, "the numbers have no gaps"
+        assert page, "the number before `end` has a document"
         summaries = [decode_summary(record.value) for record in page]
         writer.writerows(row for summary in summaries for row in _rows(summary))
         first = summaries[-1].number + 1
@@ -59,12 +59,14 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
 
 
 async def _first_from(store: kvstore.Client, at_ms: int, last: int) -> int:
-    """Return the number of the first document at or after a moment. Times rise with the numbers, so this bisects."""
+    """Return the number after that of the last document before a moment. Times rise with the numbers, so this bisects.
+    Between two series, numbers have no document."""
     low, high = 1, last + 1
     while low < high:
         middle = (low + high) // 2
-        (summary,) = await read_values(store, [summary_key(middle)], decode_summary)
-        low, high = (middle + 1, high) if (parse_moment(summary.issued_at) or 0) < at_ms else (low, middle)
+        (record,) = (await store.range(summary_key(middle), summary_key(last + 1), limit=1)).records
+        summary = decode_summary(record.value)
+        low, high = (summary.number + 1, high) if (parse_moment(summary.issued_at) or 0) < at_ms else (low, middle)
     return low
 
 

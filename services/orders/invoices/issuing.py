@@ -16,7 +16,7 @@ from msgspec.structs import astuple
 
 import kvstore
 from kvstore import Again, JobRun
-from services.contracts.invoices import Summary
+from services.contracts.invoices import Summary, before_series
 from services.orders.invoices.contents import document_of
 from services.orders.invoices.records import (
     COUNTER_KEY,
@@ -61,6 +61,8 @@ async def issue_some(store: kvstore.Client) -> bool:
         return True
     settings = decode_settings(stored.records[0].value)
     counter = decode_counter(counted.records[0].value) if counted.records else Counter()
+    if counted.is_from_backup(record_of(counted)):  # customers may have documents with the next numbers
+        counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
     causes = [decode_cause(record.value) for record in waiting.records]
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(address_key(cause.order_id) for cause in causes if cause.place == 1)

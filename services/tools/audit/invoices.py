@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import astuple
 
 import kvstore
-from services.contracts.invoices import Document
+from services.contracts.invoices import Document, begins_series
 from services.contracts.prices import Taxed
 from services.orders.invoices.records import (
     COUNTER_KEY,
@@ -29,7 +29,8 @@ from services.tools.audit.order_case import Case, DurableJobs
 from services.tools.audit.view import PAGE_RECORDS, View, batched
 
 NUMBERS: Final = declare(
-    "document_numbers", "Documents have the numbers from 1 to the counter, each once, and their times never fall."
+    "document_numbers",
+    "Documents have the numbers from 1 to the counter, each once, and their times never fall. Only a new series skips.",
 )
 CHANGED: Final = declare("document_changed", "A document was written once, and its summary says the same.")
 SUMS: Final = declare(
@@ -81,7 +82,8 @@ class DocumentPass:
             read = [(record, one) for record in batch if (one := view.decode(decode_summary, record)) is not None]
             full = await view.get([b"%b%d/%016d" % (DOCUMENTS, one.order_id, one.number) for _, one in read])
             for (record, summary), stored in zip(read, full, strict=True):
-                if summary.number != last + 1 or record.key != b"%b%016d" % (SUMMARIES, summary.number):
+                is_next = summary.number == last + 1 or begins_series(summary.number)
+                if not is_next or record.key != b"%b%016d" % (SUMMARIES, summary.number):
                     findings.add(NUMBERS, record.key, f"number {last + 1}", summary.number)
                 if summary.issued_at < last_at:
                     findings.add(NUMBERS, record.key, f"a time from {last_at} on", summary.issued_at)

@@ -21,6 +21,7 @@ from services.contracts.orders import CaptureMode
 from services.contracts.prices import by_rate
 from services.orders import erasure
 from services.orders.invoices import issuing
+from services.orders.invoices.export import export
 from services.orders.invoices.records import WAITING
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
@@ -39,6 +40,8 @@ from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.random_sales import documents_of_a_sale
+from tests.services.test_between_services import restored
+from tests.stores import embedded_store
 
 ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 CUPS = [{"sku": "cup", "quantity": 2}]
@@ -144,6 +147,26 @@ async def test_many_who_number_at_once_leave_no_gap(paid: PaidShop, monkeypatch:
     middle = listed[5]["issued_at"]
     rows = await exported(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
     assert [int(row["number"]) for row in rows] == sorted(one["number"] for one in listed if one["issued_at"] >= middle)
+
+
+@pytest.mark.parametrize("in_backup", [0, 2])
+async def test_no_number_is_given_again_after_a_restore(
+    paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_backup: int
+) -> None:
+    for _ in range(in_backup):
+        await sold(paid)
+    await issuing.issue_all(paid.shop.store)
+    await sold(paid), await sold(paid)
+    await paid.shop.store.backup(tmp_path / "backup")
+    monkeypatch.setattr(issuing, "BATCH", 1)
+    for second in (1_900_000_000, 1_900_000_060):  # the same backup twice
+        monkeypatch.setattr(issuing, "now_ms", partial(int, second * 1000))
+        async with embedded_store(await restored(tmp_path / "backup")) as store:
+            await issuing.issue_all(store)
+            rows = csv.DictReader(io.StringIO((await export(store, 0, 2**50)).decode()))
+            expected = [*["000001", "000002"][:in_backup], f"{second}-000001", f"{second}-000002"]
+            assert [row["number"] for row in rows] == expected
+            assert not (await audit(store)).violations
 
 
 async def test_money_that_comes_back_or_goes_twice_has_its_document(paid: PaidShop) -> None:
