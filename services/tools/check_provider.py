@@ -24,7 +24,7 @@ async def run_checks(open_provider: OpenProvider, **options: Any) -> bool:
     """Run all checks, and return whether none has failed. `options` are those of `Rig`."""
     is_kept = True
     async with aiohttp.ClientSession(connector=outgoing()) as session:
-        rig = _WithPerson(open_provider(session), patience_s=_PATIENCE_S, **options)
+        rig = _WithPerson(open_provider(session), reopen=open_provider, patience_s=_PATIENCE_S, **options)
         for check in CHECKS:
             title = check.__name__.replace("_", " ")
             try:

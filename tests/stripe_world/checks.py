@@ -68,7 +68,8 @@ async def fake(port: int, openapi: OpenApi, request: pytest.FixtureRequest) -> A
 @pytest.mark.parametrize("check", CHECKS)
 async def test_the_adapter_keeps_the_contract(fake: FakeStripe, check: Check) -> None:
     reason = await check(StripeRig(fake))
-    assert (reason is not None) == (check.__name__ in NOT_APPLYING), reason
+    not_applying = NOT_APPLYING | ({"a_refund_that_fails_later_counts_no_more"} if fake.upstream else set())
+    assert (reason is not None) == (check.__name__ in not_applying), reason
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
     @pytest.mark.parametrize("check", CHECKS)
     async def test_my_adapter(check):
         async with aiohttp.ClientSession() as session:
-            await check(Rig(open_provider(session), token="tok_ok"))
+            await check(Rig(open_provider(session), reopen=open_provider, token="tok_ok"))
 
 `python -m services check-provider` runs the same checks without pytest. They move money, so use a test account.
 
@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final, TypeVar
 
+import aiohttp
 from msgspec.structs import replace
 
 from services.contracts.orders import PaymentFlow
@@ -27,6 +28,7 @@ from services.orders.payments.provider import (
     Authorise,
     Books,
     Capture,
+    Changes,
     Charge,
     Declined,
     InvalidWebhook,
@@ -35,6 +37,7 @@ from services.orders.payments.provider import (
     Pending,
     Provider,
     ProviderRefused,
+    ProviderUnknown,
     Refund,
     RequiresAction,
     Result,
@@ -47,6 +50,7 @@ from services.orders.payments.provider import (
 from services.shared.store.ids import ID_MAX, now_ms
 
 _POLL_S: Final = 0.2  # a provider's test system allows some 25 requests a second
+_CLOCKS_MS: Final = 300_000  # the provider's clock may be this far behind
 _NO_BOOKS: Final = "staff record this money, and no provider knows of it"
 T = TypeVar("T")
 
@@ -60,12 +64,14 @@ class Rig:
 
     `token` is a card that succeeds at once, and `declined_token` one that is declined. Both are only for the flow
     `token`. `amount` is in minor units, and must be at least four times the least amount. `user_id` is the customer.
-    A result that is pending must end within `patience_s` seconds."""
+    A result that is pending must end within `patience_s` seconds. `reopen` makes a second adapter of the same account
+    with another HTTP client, so that a check can lose its answers."""
 
     def __init__(
         self,
         provider: Provider,
         *,
+        reopen: Callable[[aiohttp.ClientSession], Provider] | None = None,
         token: str = "",
         declined_token: str = "",
         amount: int = 1000,
@@ -73,7 +79,7 @@ class Rig:
         user_id: int = 1,
         patience_s: float = 60.0,
     ) -> None:
-        self.provider = provider
+        self.provider, self.reopen = provider, reopen
         self.token, self.declined_token = token, declined_token
         self.amount, self.currency = amount, currency
         self.user_id, self.patience_s = user_id, patience_s
@@ -84,6 +90,10 @@ class Rig:
 
     async def forget_keys(self) -> bool:
         """Let the provider forget all idempotency keys. Return False if that is not possible."""
+        return False
+
+    async def fail_refund(self, refund_id: str) -> bool:
+        """Let a refund that has succeeded fail after all. Return False if that is not possible."""
         return False
 
     async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes] | None:
@@ -98,7 +108,7 @@ class _Payment:
     def __init__(self, rig: Rig, *, later: bool = False) -> None:
         """With `later` the amount is only held. Otherwise it is captured at once, if the provider can do that."""
         self._rig, self.provider = rig, rig.provider
-        self._sent_ms = now_ms()
+        self.sent_ms = now_ms()
         method = self.provider.method
         self.request = Authorise(
             key=request_key(1 + secrets.randbelow(ID_MAX - 1), 1, Operation.AUTHORISE),
@@ -109,7 +119,7 @@ class _Payment:
             return_url="https://shop.example/back",
             capture=not later and Ability.CAPTURE_AT_ONCE in method.abilities,
             user_id=rig.user_id,
-            expires_ms=0 if method.flow is PaymentFlow.TOKEN else self._sent_ms + max(method.pay_within_ms, 1_800_000),
+            expires_ms=0 if method.flow is PaymentFlow.TOKEN else self.sent_ms + max(method.pay_within_ms, 1_800_000),
         )
         self.charge = ""
 
@@ -127,8 +137,11 @@ class _Payment:
     def void(self) -> Void:
         return Void(key=self.key(Operation.VOID), charge=self.charge)
 
-    async def find(self, key: str = "") -> Result | None:
-        return await self.provider.find(Lookup(key or self.request.key, self._sent_ms, self.charge))
+    def lookup(self, key: str = "", refund_id: str = "") -> Lookup:
+        return Lookup(key or self.request.key, self.sent_ms, self.charge, refund_id)
+
+    async def find(self, key: str = "", refund_id: str = "") -> Result | None:
+        return await self.provider.find(self.lookup(key, refund_id))
 
     async def send(self) -> Result:
         result = await self.provider.authorise(self.request)
@@ -280,8 +293,60 @@ async def a_request_whose_answer_was_lost_is_found(rig: Rig) -> str | None:
     found_id = found.charge.id if isinstance(found, Succeeded) else found and found.charge_id
     _expect(found_id == charge, f"the charge {charge}", found)
     for refund, refund_id in zip(refunds, ids, strict=True):
-        found = _is(Succeeded, await paid.find(refund.key), f"the refund {refund.key}")
-        _expect(found.refund == refund_id, refund_id, found)
+        for known in ("", refund_id):
+            found = _is(Succeeded, await paid.find(refund.key, known), f"the refund {refund.key}")
+            _expect(found.refund == refund_id, refund_id, found)
+    return None
+
+
+@_check
+async def without_an_answer_the_result_is_unknown(rig: Rig) -> str | None:
+    """If `find` returned None without an answer, a worker would send a refund for the second time."""
+    if reason := _lacks(rig):
+        return reason
+    if rig.reopen is None:
+        return "the rig cannot open the adapter again"
+    lost: list[object] = []
+
+    async def lose(_session: object, _context: object, ended: aiohttp.TraceRequestEndParams) -> None:
+        lost.append(ended.url)
+        ended.response.close()
+        raise aiohttp.ClientConnectionError("the contract test has dropped this answer")
+
+    await (payment := _Payment(rig)).paid()
+    refund, tracing = payment.refund(rig.amount // 4), aiohttp.TraceConfig()
+    tracing.on_request_end.append(lose)
+    async with aiohttp.ClientSession(trace_configs=[tracing]) as session:
+        deaf = rig.reopen(session)
+        calls = deaf.refund(refund), deaf.find(payment.lookup(refund.key)), deaf.find(payment.lookup())
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    if not lost:
+        return "the adapter does not use the HTTP client that it gets"
+    for outcome in outcomes:
+        _is(ProviderUnknown, outcome, "an error for a lost answer")
+    return None
+
+
+@_check
+async def a_refund_that_fails_later_counts_no_more(rig: Rig) -> str | None:
+    if reason := _lacks(rig):
+        return reason
+    await (payment := _Payment(rig)).paid()
+    refund = payment.refund(rig.amount // 4)
+    refund_id = (await payment.done(rig.provider.refund, refund)).refund
+    if not await rig.fail_refund(refund_id):
+        return "the rig cannot let a refund fail"
+    for known in ("", refund_id):
+        _is(Declined, await payment.find(refund.key, known), "a failed refund from `find`")
+    await payment.has(captured=rig.amount, refunded=0)
+    if isinstance(rig.provider, Changes):  # the shop then does not ask about orders that have ended
+        keys, after = set[str](), ""
+        while True:
+            page = await rig.provider.changes(payment.sent_ms - _CLOCKS_MS, after)
+            keys |= {payment_key(event.key) for event in page.events}
+            if not (after := page.after):
+                break
+        _expect(payment.request.key in keys, "an event of the payment in `changes`", keys)
     return None
 
 

@@ -150,7 +150,7 @@ class FakeStripe:
     """`fake_stripe()` starts it. `failures` are the answers to the next requests, which then have no effect."""
 
     def __init__(self, session: aiohttp.ClientSession, upstream: str) -> None:
-        self.session, self._upstream = session, upstream
+        self.session, self.upstream = session, upstream
         self.url = ""
         self.ledger = _Ledger(self._tell)
         self.sessions: dict[str, Json] = {}
@@ -172,7 +172,7 @@ class FakeStripe:
         assert session["status"] == "open"
         amount, currency = session["amount_total"], session["currency"]
         data = self._asked[session["id"]]["payment_intent_data"]
-        if self._upstream:
+        if self.upstream:
             typed = {"type": "card", "card[number]": card, "card[exp_month]": 12, "card[exp_year]": 2050}
             method = await self.at_upstream("/v1/payment_methods", typed)
             form = {"amount": amount, "currency": currency, "confirm": "true", "payment_method": method["id"]}
@@ -189,7 +189,7 @@ class FakeStripe:
     async def at_upstream(self, path: str, form: Json) -> Json:
         """Change something at the other Stripe, as a customer or a person in the dashboard does."""
         headers = {"Authorization": f"Bearer {API_KEY}"}
-        async with self.session.post(self._upstream + path, data=form, headers=headers) as answer:
+        async with self.session.post(self.upstream + path, data=form, headers=headers) as answer:
             assert answer.status == 200, await answer.text()
             return dict(await answer.json())
 
@@ -203,9 +203,9 @@ class FakeStripe:
             return self.failures.pop(0)
         body = await request.text()
         asked = _nested(body or request.rel_url.raw_query_string)
-        if self._upstream and not request.path.startswith("/v1/checkout/"):
+        if self.upstream and not request.path.startswith("/v1/checkout/"):
             headers = {name: value for name, value in request.headers.items() if name != "Host"}
-            url = self._upstream + request.raw_path
+            url = self.upstream + request.raw_path
             async with self.session.request(request.method, url, data=body or None, headers=headers) as passed:
                 status, answer = passed.status, await passed.json()
         else:
@@ -289,7 +289,7 @@ async def fake_stripe(upstream: str = "") -> AsyncIterator[FakeStripe]:
 
 class StripeRig(Rig):
     def __init__(self, fake: FakeStripe) -> None:
-        super().__init__(fake.provider())
+        super().__init__(fake.provider(), reopen=fake.provider)
         self._fake = fake
 
     async def pay(self, action: RequiresAction) -> None:
@@ -298,6 +298,11 @@ class StripeRig(Rig):
     async def forget_keys(self) -> bool:
         self._fake.keys.clear()
         return True
+
+    async def fail_refund(self, refund_id: str) -> bool:
+        if not self._fake.upstream:
+            self._fake.ledger.fail_refund(refund_id)
+        return not self._fake.upstream
 
     async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes]:
         return signed(next(one for one in self._fake.events if one["data"]["object"]["metadata"][KEY_FIELD] == key))

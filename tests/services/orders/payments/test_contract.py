@@ -6,16 +6,26 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from services.orders.payments.adapters.by_hand import BankTransfer, CashOnDelivery
 from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE, SandboxProvider
-from services.orders.payments.contract import CHECKS, ContractBroken, Rig, a_request_whose_answer_was_lost_is_found
+from services.orders.payments.contract import (
+    CHECKS,
+    ContractBroken,
+    Rig,
+    a_refund_that_fails_later_counts_no_more,
+    a_request_whose_answer_was_lost_is_found,
+    without_an_answer_the_result_is_unknown,
+)
 from services.orders.payments.provider import (
+    Declined,
     Lookup,
     Method,
     Operation,
     Provider,
+    ProviderUnknown,
     RequiresAction,
     Result,
     key_from_plain,
@@ -30,9 +40,11 @@ from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, Psp
 
 class SandboxRig(Rig):
     def __init__(self, psp: Psp, method: Method, kind: type[SandboxProvider] = SandboxProvider) -> None:
-        provider = kind(psp.session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S, method=method)
+        def opened(session: aiohttp.ClientSession) -> Provider:
+            return kind(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S, method=method)
+
         good, bad = ("tok_ok", "tok_declined") if method is CARD else ("", "")
-        super().__init__(provider, token=good, declined_token=bad)
+        super().__init__(opened(psp.session), reopen=opened, token=good, declined_token=bad)
         self._psp = psp
 
     async def pay(self, action: RequiresAction) -> None:
@@ -42,6 +54,9 @@ class SandboxRig(Rig):
 
     async def forget_keys(self) -> bool:
         return (await self._psp.ask("POST", "/control/forget-keys"))[0] == 200
+
+    async def fail_refund(self, refund_id: str) -> bool:
+        return (await self._psp.ask("POST", f"/control/refunds/{refund_id}/fail"))[0] == 200
 
     async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes]:
         def sent() -> list[tuple[Mapping[str, str], bytes]]:
@@ -75,6 +90,21 @@ async def test_the_contract_notices_an_adapter_that_finds_only_by_the_providers_
     async with Psp(tmp_path) as psp:
         with pytest.raises(ContractBroken, match="expected the charge ch_"):
             await a_request_whose_answer_was_lost_is_found(SandboxRig(psp, CARD, Forgetful))
+
+
+async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_refund(tmp_path: Path) -> None:
+    class Careless(SandboxProvider):
+        async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+            try:
+                found = await super().find(lookup)
+            except ProviderUnknown:
+                return None
+            return None if isinstance(found, Declined) else found
+
+    async with Psp(tmp_path) as psp:
+        for check in (without_an_answer_the_result_is_unknown, a_refund_that_fails_later_counts_no_more):
+            with pytest.raises(ContractBroken, match="but found None"):
+                await check(SandboxRig(psp, CARD, Careless))
 
 
 @pytest.mark.parametrize("operation", Operation)

@@ -63,8 +63,10 @@ async def violations(paid: PaidShop) -> dict[str, Any]:
 async def test_store_credit_keeps_the_contract(paid: PaidShop) -> None:
     credit = paid.open_credit(paid.session)
     await credit.grant(paid.buyer.id, grant(100_000))
-    reasons = [reason for check in CHECKS if (reason := await check(Rig(credit, user_id=paid.buyer.id)))]
-    assert len(reasons) == 4, reasons  # it has no card, no page, no webhooks, and the auditor reads its books itself
+    rig = Rig(credit, reopen=paid.open_credit, user_id=paid.buyer.id)
+    reasons = [reason for check in CHECKS if (reason := await check(rig))]
+    # It has no card, no page and no webhooks, its refunds are final, and the auditor reads its books itself.
+    assert len(reasons) == 5, reasons
     assert set(await violations(paid)) == {"charge_unknown", "refund_unknown"}  # the ledger is right, but has no orders
 
 
