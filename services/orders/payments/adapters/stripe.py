@@ -420,7 +420,7 @@ class StripeProvider:
         if _is_session(request.charge):
             session = await self._session(request.charge)
             if session.status == "open":
-                session = await _change(self._api.v1.checkout.sessions.expire_async(session.id), _Session)
+                session = await self._expire(session.id)
             if session.status == "expired":
                 return _closed(session)
             if session.payment_intent is None:
@@ -428,6 +428,15 @@ class StripeProvider:
             intent_id = session.payment_intent  # the customer was faster
         sent = self._api.v1.payment_intents.cancel_async(intent_id, {"expand": ["latest_charge"]})
         return Succeeded(await self._charge(await _change(sent, _Intent)))
+
+    async def _expire(self, session_id: str) -> _Session:
+        """Close a page, and return its session. If the customer has paid in the last moment, it is complete."""
+        try:
+            return await _change(self._api.v1.checkout.sessions.expire_async(session_id), _Session)
+        except ProviderRefused as refused:
+            if refused.is_retryable or (session := await self._session(session_id)).status == "open":
+                raise
+            return session
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
         sent = self._api.v1.refunds.create_async(

@@ -105,10 +105,12 @@ async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> Non
     assert await provider.find(Lookup(requests[-2].key, now_ms() - 86_400_000)) == old
 
 
-async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeStripe) -> None:
+@pytest.mark.parametrize("seen_open", [False, True])
+async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeStripe, seen_open: bool) -> None:
     request = a_payment(capture=False)
     action = await fake.provider().authorise(request)
     assert isinstance(action, RequiresAction)
+    fake.failures = [web.json_response(fake.sessions[action.charge_id])] if seen_open else []
     intent = await fake.pay(action.url)
     voided = await fake.provider().void(Void(key=request.key.replace("authorise", "void"), charge=action.charge_id))
     assert isinstance(voided, Succeeded)
