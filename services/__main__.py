@@ -15,10 +15,8 @@ _COMMANDS: Final = {
     **{service: (service, "main") for service in ("users", "orders", "pages")},
     "worker": ("orders", "worker"),
     **{name: ("users", name) for name in ("create-staff", "rotate-keys")},
-    **{
-        name: ("tools", name)
-        for name in ("access", "audit", "check-provider", "demo", "flash-sale", "sandbox-psp", "seed", "shoppers")
-    },
+    **{name: ("tools", name) for name in ("access", "audit", "check-provider", "reconcile-credit")},
+    **{name: ("tools", name) for name in ("demo", "flash-sale", "sandbox-psp", "seed", "shoppers")},
 }
 
 

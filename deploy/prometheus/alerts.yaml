@@ -179,6 +179,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Events for subscription {{ $labels.subscriber }} of {{ $labels.service }} were given up"
+      # `closed`: run reconcile-credit. `daily_limit`: staff refund a lot as credit, or a thief has the secret.
+      - alert: ShopCreditStopped
+        expr: sum by (reason) (increase(store_credit_stopped_total[15m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The user service stops store credit: {{ $labels.reason }}. See docs/store-credit.md"
       - alert: ShopJobsParked
         expr: sum by (kind, code) (increase(jobs_ended_total{outcome="parked"}[15m])) > 0
         labels: {severity: ticket}

@@ -396,6 +396,19 @@ tests:
           - exp_labels: {severity: ticket, service: orders, subscriber: "7"}
             exp_annotations:
               summary: "Events for subscription 7 of orders were given up"
+  - name: ShopCreditStopped
+    interval: 15s
+    input_series:
+      - series: 'store_credit_stopped_total{instance="10.0.0.1:7441", job="shop", service="users", reason="daily_limit"}'
+        values: 0x8 1x80
+    alert_rule_test:
+      - {alertname: ShopCreditStopped, eval_time: 2m}
+      - alertname: ShopCreditStopped
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: page, reason: daily_limit}
+            exp_annotations:
+              summary: "The user service stops store credit: daily_limit. See docs/store-credit.md"
   - name: ShopJobsParked
     interval: 15s
     input_series:

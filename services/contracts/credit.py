@@ -16,19 +16,23 @@ PROVIDER: Final = "store_credit"  # its name as a way to pay
 REQUESTS_PATH: Final = "/v1/credit-requests"
 SECRET_VARIABLE: Final = "STORE_CREDIT_SECRET"  # noqa: S105  # a name, not a secret
 CREDIT_MAX: Final = 2**53 - 1  # exact in JavaScript
+# All grants of a day, in minor units of each currency. A small shop refunds far less than 10,000 euros a day as credit.
+GRANTED_PER_DAY: Final = 1_000_000
 
 _KEY: Final = r"\A[1-9][0-9]{0,15}:[1-9][0-9]{0,5}:(authorise|(capture|void|refund)(-[1-9][0-9]{0,5})?)\Z"
 
 
 class CreditOperation(StrEnum):
     """`hold` sets credit aside for a payment. `capture` spends it, and `release` frees it. `refund` gives spent credit
-    back. `grant` gives new credit, for an order that is refunded in this way."""
+    back. `grant` gives new credit, for an order that is refunded in this way. A `correction` is not a request: an
+    operator has made the ledger agree with an order, after a restore."""
 
     HOLD = "hold"
     CAPTURE = "capture"
     RELEASE = "release"
     REFUND = "refund"
     GRANT = "grant"
+    CORRECTION = "correction"
 
 
 class CreditRefusal(StrEnum):
@@ -41,6 +45,7 @@ class CreditRefusal(StrEnum):
     CAPTURED = "captured"
     NO_HOLD = "no_hold"
     TOO_MUCH = "too_much"  # the balance would be above `CREDIT_MAX`
+    DAILY_LIMIT = "daily_limit"  # the grants of this day would be above the user service's limit
     KEY_REUSED = "key_reused"  # another request had this key
 
 
@@ -81,7 +86,7 @@ def answer_id(request_id: str) -> str:
 
 
 class BalanceBody(Struct, frozen=True):
-    """`available` can be spent. `held` is set aside for orders that are being paid."""
+    """`available` can be spent. A correction may make it negative. `held` is set aside for orders being paid."""
 
     currency: str
     available: int

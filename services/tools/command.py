@@ -78,6 +78,21 @@ def audit(
         sys.exit(COULD_NOT)
 
 
+@main.command("reconcile-credit")
+@endpoints_option("audit")
+@users_endpoints_option("users")
+@click.option("--apply", is_flag=True, help="Make the changes, and open store credit. Without this, only print them.")
+def reconcile_credit(endpoints: str, users_endpoints: str, apply: bool) -> None:
+    """Make store credit agree with the orders, after a restore.
+
+    It reads the orders with the access key of the auditor (--endpoints). It writes the credit with the access key of
+    the user service (--users-endpoints). The shop may be in use meanwhile, and you can run the command again.
+    """
+    from services.tools.reconcile_credit import run_reconciliation
+
+    uvloop.run(run_reconciliation(endpoints, users_endpoints, apply=apply))
+
+
 @main.command("check-provider")
 @click.argument("provider")
 @click.option("--card", default="", help="The token of a test card that succeeds, if the provider takes tokens.")

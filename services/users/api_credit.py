@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import msgspec
 from aiohttp import web
+from prometheus_client import Counter
 
-from services.contracts.credit import REQUESTS_PATH, CreditBody, CreditEntryBody, CreditRequest, CreditResult, answer_id
+from services.contracts.credit import (
+    REQUESTS_PATH,
+    CreditBody,
+    CreditEntryBody,
+    CreditRefusal,
+    CreditRequest,
+    CreditResult,
+    answer_id,
+)
 from services.shared.events.signatures import BadSignature, sign, verify
 from services.shared.problems import Problem
 from services.shared.store.ids import Id
@@ -17,7 +27,10 @@ from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, get, post
 from services.shared.web.in_flight import read_body
 from services.shared.web.paging import Page, PageQuery
+from services.users.credit import LedgerClosed
 from services.users.service import UserService
+
+_CLOSED: Final = "closed"
 
 
 class CreditApi:
@@ -25,6 +38,14 @@ class CreditApi:
         self._ledger = service.credit
         self._audit = service.audit
         self._secrets = secrets
+        self.stopped = Counter(
+            "store_credit_stopped",
+            "Requests for store credit that need a person: the ledger is closed, or a grant is above the daily_limit.",
+            ("reason",),
+            registry=None,
+        )
+        for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # an alert sees the first one only if there was a 0 before
+            self.stopped.labels(reason)
 
     @get("/v1/users/me/credit", {200: CreditBody}, access=Access.SIGNED_IN)
     async def read_my_credit(self, call: Call) -> web.Response:
@@ -66,7 +87,15 @@ class CreditApi:
             raise Problem("invalid_webhook", f"{error} [{error.code}]") from None
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise Problem("invalid_body", "This is not a request for store credit") from None
-        result = encode(await self._ledger.answer(request))
+        try:
+            answer = await self._ledger.answer(request)
+        except LedgerClosed:
+            self.stopped.labels(_CLOSED).inc()
+            detail = "Store credit is closed after a restore: run `python -m services reconcile-credit --apply`"
+            raise Problem("store_unavailable", detail) from None
+        if answer.refusal is CreditRefusal.DAILY_LIMIT:
+            self.stopped.labels(answer.refusal).inc()
+        result = encode(answer)
         response = json_response(result)
         response.headers.update(sign(secrets, answer_id(request_id), result, time.time()))
         return response

@@ -55,12 +55,13 @@ def create_app(
     api.add(SessionsApi(service), tag="Sessions")
     api.add(SecondFactorApi(service), tag="Second factor")
     api.add(RecoveryApi(service), tag="Recovery by mail")
-    api.add(CreditApi(service, settings.credit_secrets), tag="Store credit")
+    api.add(credit := CreditApi(service, settings.credit_secrets), tag="Store credit")
     api.add(AdminApi(service), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
     app = new_app(store, api, access_log)
+    app[METRICS].registry.register(credit.stopped)
 
     async def passwords_of(_: web.Application) -> AsyncIterator[None]:
         await passwords.start()

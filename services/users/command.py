@@ -12,6 +12,7 @@ from typing import Any
 import click
 import uvloop
 
+from services.contracts.credit import GRANTED_PER_DAY, SECRET_VARIABLE
 from services.shared.command_line import (
     Commands,
     allowance,
@@ -67,8 +68,13 @@ from services.users.retention import Retention
 @click.option(
     "--store-credit", is_flag=True, help="Let the order service move store credit. It needs STORE_CREDIT_SECRET."
 )
+@click.option(
+    "--credit-per-day", type=click.IntRange(0), default=GRANTED_PER_DAY, show_default=True,
+    help="The most new store credit for all customers in a day, in minor units of each currency.",
+)  # fmt: skip
 def main(
     store_credit: bool,
+    credit_per_day: int,
     orders_url: str,
     second_factor: bool,
     history_hours: int,
@@ -97,7 +103,6 @@ def main(
     When users erase their account, they get a date by which all copies of it are gone. The service works it out from
     --history-hours, --log-hours, --backup-days and --order-days.
     """
-    from services.contracts.credit import SECRET_VARIABLE
     from services.shared.events.signatures import configured_secrets, users_secrets
     from services.users.app import create_app
     from services.users.mail_jobs import EXAMPLES
@@ -123,6 +128,7 @@ def main(
         allowance=allowance("users", customer_kib_per_day),
         webhook_networks=webhook_networks,
         credit_secrets=configured_secrets(SECRET_VARIABLE) if store_credit else tuple,
+        credit_per_day=credit_per_day,
     )
     serve("users", partial(create_app, settings=settings), **options)
 

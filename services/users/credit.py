@@ -1,4 +1,5 @@
-"""The ledger of store credit. Only requests of the order service change it (`api_credit.py`).
+"""The ledger of store credit. Only requests of the order service change it (`api_credit.py`), and an operator after a
+restore (`services/tools/reconcile_credit.py`).
 
 | key, after `users/` | value |
 |---|---|
@@ -6,20 +7,25 @@
 | `credit-entry/{user}/{number}` | `CreditEntry`: a line of the statement |
 | `credit-hold/{order}:{attempt}` | `Hold`: the credit of one payment |
 | `credit-receipt/{key}` | `Receipt`: a request and its result |
+| `credit-granted/{currency}` | `Granted`: the sum of the grants on the last day that had one |
+| `credit-closed` | not empty while the ledger is corrected. Its revision tells whether the store was restored |
 
 Rules
-1. One transaction writes the effect of a request and its receipt. Receipts are never deleted. So a request has its
+1. One transaction writes the effect of a request and its receipt. Receipts do not expire. So a request has its
    effect once, however often and however late it comes. A refusal has a receipt too.
 2. If a hold is released before it arrives, its key gets the refusal `released`.
 3. A hold is captured once, and that frees its rest. It never lapses: only the order service knows whether it is needed.
 4. An erased account gets no grant and no refund, because nobody could spend them. Its holds still end as usual.
 5. The records are bookkeeping, and name a person only by id. So they outlive an erasure.
+6. Only a grant makes new credit, and the grants of a day have a limit. That bounds what a thief of the secret can make.
+7. A restored ledger may have credit that was spent since. So it is closed until it is corrected: it answers no request.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -28,6 +34,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.credit import (
     CREDIT_MAX,
+    GRANTED_PER_DAY,
     BalanceBody,
     CreditBody,
     CreditEntryBody,
@@ -38,7 +45,7 @@ from services.contracts.credit import (
     Hold,
 )
 from services.shared.problems import Problem
-from services.shared.store.records import body_of, encode
+from services.shared.store.records import body_of, encode, record_of, revision_of
 from services.shared.web.paging import Page, PageQuery, page_of
 from services.users.records import user_key
 
@@ -46,6 +53,11 @@ ACCOUNTS: Final = b"users/credit/"
 ENTRIES: Final = b"users/credit-entry/"
 HOLDS: Final = b"users/credit-hold/"
 RECEIPTS: Final = b"users/credit-receipt/"
+_GRANTED: Final = b"users/credit-granted/"
+_CLOSED: Final = b"users/credit-closed"
+# That record is written again after this many changes of the store. After ten times as many it would look restored.
+_REWRITE_AFTER: Final = 10**9
+_DAY_MS: Final = 24 * 3_600_000
 
 _WORD_IN_KEY: Final = {
     CreditOperation.HOLD: "authorise",
@@ -88,6 +100,37 @@ class Receipt(Struct, frozen=True, tag_field="v", tag=1):
     refusal: CreditRefusal | None = None
 
 
+class Granted(Struct, frozen=True, tag_field="v", tag=1):
+    """`day` counts the days since 1970, in UTC."""
+
+    day: int
+    amount: int
+
+
+class OrderCredit(NamedTuple):
+    """The ledger's records of one order: the holds by `order:attempt`, and the receipts by their keys."""
+
+    holds: dict[str, Hold]
+    receipts: dict[str, Receipt]
+
+    def sums(self) -> tuple[Counter[tuple[int, str]], Counter[tuple[int, str]]]:
+        """Return what the records have added to the available credit, and to the held one, by user and currency."""
+        available: Counter[tuple[int, str]] = Counter()
+        held: Counter[tuple[int, str]] = Counter()
+        for hold in self.holds.values():
+            aside = 0 if hold.captured or hold.is_released else hold.amount
+            available[hold.user_id, hold.currency] += hold.refunded - hold.captured - aside
+            held[hold.user_id, hold.currency] += aside
+        for one in self.receipts.values():
+            if one.refusal is None and one.request.operation is CreditOperation.GRANT:
+                available[one.request.user_id, one.request.currency] += one.request.amount
+        return available, held
+
+
+class LedgerClosed(Exception):
+    """The ledger waits for its correction. The request has had no effect, and may come again."""
+
+
 class _Standing(Struct, frozen=True):
     """The field of an account that the ledger needs. It is not encrypted."""
 
@@ -97,7 +140,9 @@ class _Standing(Struct, frozen=True):
 class CreditLedger:
     """The store credit of all accounts. Make one per process."""
 
-    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int]) -> None:
+    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int], per_day: int = GRANTED_PER_DAY) -> None:
+        """`per_day` is the limit for the grants of a day, in minor units of each currency."""
+        self._per_day = per_day
         self._store = store
         self._clock_ms = clock_ms
 
@@ -117,11 +162,12 @@ class CreditLedger:
 
     async def answer(self, request: CreditRequest) -> CreditResult:
         """Carry out a request, unless its key has a result already. Return the result. Raises `Problem`
-        `invalid_body`."""
+        `invalid_body`, and `LedgerClosed`."""
         _check(request)
         hold_key = HOLDS + _payment_of(request).encode()
 
         async def body(txn: kvstore.Transaction) -> CreditResult:
+            await _check_open(txn)
             receipt = await _read(txn, RECEIPTS + request.key.encode(), Receipt)
             hold = await _read(txn, hold_key, Hold)
             if receipt is not None:
@@ -139,13 +185,59 @@ class CreditLedger:
 
         return await self._store.run_transaction(body)
 
+    async def set_closed(self, is_closed: bool) -> None:
+        """Close the ledger for requests, or open it."""
+        await self._store.put(_CLOSED, b"closed" if is_closed else b"")
+
+    async def correct(
+        self, order_id: int, wanted: Callable[[OrderCredit], OrderCredit], *, writes: bool
+    ) -> dict[tuple[int, str], int] | None:
+        """Replace the records of an order by what `wanted` makes of them, and change the balances to match. A balance
+        may become negative. Return the changes of the available credit by user and currency, or None if the records
+        are right. Without `writes`, change nothing."""
+
+        async def body(txn: kvstore.Transaction) -> dict[tuple[int, str], int] | None:
+            old = OrderCredit(
+                await _of_order(txn, HOLDS, order_id, Hold), await _of_order(txn, RECEIPTS, order_id, Receipt)
+            )
+            if (new := wanted(old)) == old:
+                return None
+            (available, held), (available_before, held_before) = new.sums(), old.sums()
+            available.subtract(available_before)
+            held.subtract(held_before)
+            if writes:
+                for prefix, before, after in ((HOLDS, old.holds, new.holds), (RECEIPTS, old.receipts, new.receipts)):
+                    for name in before.keys() - after.keys():
+                        txn.delete(prefix + name.encode())
+                    for name, record in after.items():
+                        txn.put(prefix + name.encode(), encode(record))
+                for (user_id, currency), amount in available.items():
+                    line = CreditRequest(str(order_id), CreditOperation.CORRECTION)
+                    await self._move(txn, line, user_id, currency, amount, held[user_id, currency])
+            return {whose: amount for whose, amount in available.items() if amount}
+
+        return await self._store.run_transaction(body)
+
+    async def _grant(self, txn: kvstore.Transaction, request: CreditRequest) -> CreditRefusal | None:
+        """Give new credit, and count it for the day. Or return why not."""
+        key, today = _GRANTED + request.currency.encode(), self._clock_ms() // _DAY_MS
+        granted = await _read(txn, key, Granted)
+        if granted is None or granted.day < today:
+            granted = Granted(today, 0)
+        if granted.amount + request.amount > self._per_day:
+            return CreditRefusal.DAILY_LIMIT
+        refusal = await self._move(txn, request, request.user_id, request.currency, request.amount, 0)
+        if refusal is None:
+            txn.put(key, encode(Granted(granted.day, granted.amount + request.amount)))
+        return refusal
+
     async def _carry_out(
         self, txn: kvstore.Transaction, request: CreditRequest, hold: Hold | None
     ) -> CreditRefusal | Hold | None:
         """Change the balance within `txn`. Return the refusal, or the hold if it has changed."""
         operation, amount = request.operation, request.amount
         if operation is CreditOperation.GRANT:
-            return await self._move(txn, request, request.user_id, request.currency, amount, 0)
+            return await self._grant(txn, request)
         if operation is CreditOperation.HOLD:
             new = Hold(request.user_id, amount, request.currency)
             return await self._move(txn, request, new.user_id, new.currency, -amount, amount) or new
@@ -178,7 +270,7 @@ class CreditLedger:
         """Add `available` and `held` to a balance, and write the line of the statement. Or return why not."""
         operation = request.operation
         assert operation is not None
-        if operation not in (CreditOperation.CAPTURE, CreditOperation.RELEASE):
+        if operation in (CreditOperation.HOLD, CreditOperation.REFUND, CreditOperation.GRANT):
             standing = await _read(txn, user_key(user_id), _Standing)
             if standing is None:
                 return CreditRefusal.NO_ACCOUNT
@@ -187,9 +279,9 @@ class CreditLedger:
         account = await _read(txn, _account_key(user_id), CreditAccount) or CreditAccount()
         before = account.balances.get(currency, Balance())
         after = Balance(before.available + available, before.held + held)
-        if after.available < 0:
+        if after.available < 0 and operation is CreditOperation.HOLD:
             return CreditRefusal.NOT_ENOUGH
-        if after.available + after.held > CREDIT_MAX:
+        if after.available + after.held > CREDIT_MAX and operation is not CreditOperation.CORRECTION:
             return CreditRefusal.TOO_MUCH
         number = account.entries + bool(available)
         if available:
@@ -205,8 +297,23 @@ def _check(request: CreditRequest) -> None:
         return
     word = request.key.rpartition(":")[2].partition("-")[0]
     has_money = request.amount > 0 and bool(request.currency)
-    if word != _WORD_IN_KEY[request.operation] or has_money is (request.operation is CreditOperation.RELEASE):
+    if word != _WORD_IN_KEY.get(request.operation) or has_money is (request.operation is CreditOperation.RELEASE):
         raise Problem("invalid_body", f"The key or the amount does not fit the operation {request.operation}")
+
+
+async def _check_open(txn: kvstore.Transaction) -> None:
+    """Raise `LedgerClosed` if the store was restored, or the ledger is being corrected."""
+    found = await txn.range(_CLOSED)
+    record = record_of(found)
+    if found.is_from_backup(record) or (record is not None and record.value):
+        raise LedgerClosed
+    if found.revision - revision_of(record) > _REWRITE_AFTER:
+        txn.put(_CLOSED, b"")
+
+
+async def _of_order(txn: kvstore.Transaction, prefix: bytes, order_id: int, kind: type[T]) -> dict[str, T]:
+    found = await txn.range(prefix=b"%b%d:" % (prefix, order_id))
+    return {one.key[len(prefix) :].decode(): msgspec.json.decode(one.value, type=kind) for one in found.records}
 
 
 async def _read(txn: kvstore.Transaction, key: bytes, kind: type[T]) -> T | None:

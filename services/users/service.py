@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 
 import kvstore
+from services.contracts.credit import GRANTED_PER_DAY
 from services.shared.events.delivery import Delivery
 from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks
@@ -50,7 +51,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     """Settings of a deployment. Without an `allowance`, customers may have any amount stored. `erased_list` is the file
     of `erased_list.py`. Without it, another process has to keep the list. `subscribers` are the shop's own services
     that get events. Subscriptions may have internal addresses only in `webhook_networks`. `credit_secrets` returns the
-    secrets that sign requests for store credit. Without any, all are refused. `clock_ms` is for tests."""
+    secrets that sign requests for store credit. Without any, all are refused. `credit_per_day` limits the grants of
+    a day, in minor units. `clock_ms` is for tests."""
 
     demands_second_factor: bool = True  # of staff and admins
     mailer: Mailer = FileMailer(MAIL_DIRECTORY)
@@ -61,6 +63,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     subscribers: tuple[Subscriber, ...] = ()
     webhook_networks: Networks = ()
     credit_secrets: Callable[[], Sequence[str]] = tuple
+    credit_per_day: int = GRANTED_PER_DAY
     clock_ms: Callable[[], int] = now_ms
 
 
@@ -87,7 +90,7 @@ class UserService:
         self.recovery = Recovery(
             store, passwords, credentials, self.accounts, self.sessions, throttle, self.audit, clock_ms
         )
-        self.credit = CreditLedger(store, clock_ms)
+        self.credit = CreditLedger(store, clock_ms, settings.credit_per_day)
         self.postal = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)

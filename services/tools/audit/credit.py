@@ -28,7 +28,7 @@ CREDIT_CONSERVED: Final = declare(
     "An account's store credit is what was granted and refunded, less what was captured. Its open holds are held.",
 )
 CREDIT_STATEMENT: Final = declare(
-    "credit_statement", "A statement of store credit has no gaps, never goes below 0, and adds up to the balance."
+    "credit_statement", "A statement of store credit has no gaps, and adds up to the balance. No hold takes it below 0."
 )
 
 T = TypeVar("T")
@@ -60,7 +60,8 @@ async def check_ledger(users: View) -> int:
         user = name.partition("/")[0]
         lines[user] += 1
         stated[user, entry.currency] += entry.amount
-        expected = (lines[user], max(0, stated[user, entry.currency]))
+        total = stated[user, entry.currency]
+        expected = (lines[user], max(0, total) if entry.operation == "hold" else total)
         if (entry.number, entry.available) != expected:
             users.findings.add(CREDIT_STATEMENT, ENTRIES + name.encode(), expected, (entry.number, entry.available))
     accounts = 0
@@ -71,7 +72,7 @@ async def check_ledger(users: View) -> int:
             users.findings.add(CREDIT_STATEMENT, key, f"{lines[user]} lines", account.entries)
         for currency, balance in account.balances.items():
             total, aside, last = (sums.pop((user, currency), 0) for sums in (owned, held, stated))
-            if (balance.available, balance.held) != (total - aside, aside) or balance.available < 0:
+            if (balance.available, balance.held) != (total - aside, aside):
                 users.findings.add(CREDIT_CONSERVED, key, f"{total - aside} {currency} and {aside} held", balance)
             if balance.available != last:
                 users.findings.add(CREDIT_STATEMENT, key, f"{last} {currency}", balance.available)

@@ -134,7 +134,7 @@ class StoreCredit:
                 self._url, data=body, headers=headers, allow_redirects=False, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)
             ) as answer:
                 if answer.status != 200 or not 0 < (answer.content_length or 0) <= _ANSWER_BYTES_MAX:
-                    advice = f"if that lasts, check its --store-credit and {SECRET_VARIABLE}"
+                    advice = f"check its --store-credit and {SECRET_VARIABLE}. After a restore, run reconcile-credit"
                     raise ProviderUnknown("bad_status", f"The user service answered {answer.status}: {advice}")
                 content = await answer.read()
             if verify(answer.headers, secrets, content, time.time()) != answer_id(request_id):

@@ -14,7 +14,15 @@ from aiohttp.test_utils import TestServer
 
 import kvstore
 from kvstore import Again
-from services.contracts.credit import REQUESTS_PATH, CreditOperation, CreditRequest, CreditResult, answer_id
+from services.contracts.credit import (
+    GRANTED_PER_DAY,
+    REQUESTS_PATH,
+    CreditOperation,
+    CreditRequest,
+    CreditResult,
+    answer_id,
+)
+from services.orders.order.order_store import OrderStore
 from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.contract import CHECKS, Rig
 from services.orders.payments.provider import (
@@ -29,11 +37,18 @@ from services.orders.payments.provider import (
     Void,
 )
 from services.shared.events.signatures import sign
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from services.shared.web.app import METRICS
 from services.tools.audit.run import audit
+from services.tools.reconcile_credit import reconcile_credit
+from services.users.credit import CreditLedger, LedgerClosed
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import CREDIT_SECRETS, problem
+from tests.services.test_between_services import restored, soon
 from tests.services.users.test_erasure import erase
+from tests.stores import embedded_store
 
 
 @pytest.fixture
@@ -58,6 +73,29 @@ def grant(amount: int, key: str = "1:1:refund") -> Refund:
 
 async def violations(paid: PaidShop) -> dict[str, Any]:
     return (await audit(paid.shop.store, paid.books, store_of_users=paid.shop.store_of_users)).counts
+
+
+async def reconciled(of_orders: kvstore.Client, of_users: kvstore.Client, *, apply: bool = True) -> list[str]:
+    return [line async for line in reconcile_credit(of_orders, of_users, apply=apply)]
+
+
+async def bought(paid: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
+    order = await paid.placed({"cup": cups})
+    await (paid.paid(order, "", provider=provider) if provider else paid.paid(order))
+    await paid.payment_becomes(order, "captured")
+    return order
+
+
+async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credit: bool = False) -> None:
+    """Ask for a refund, and wait until it has succeeded or failed."""
+    body = {"reason": "x", "amount": amount, "to_credit": to_credit}
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", body)
+
+    async def has_ended() -> bool:
+        found = await OrderStore(paid.shop.store).read(order["id"])
+        return found is not None and not found.order.refunds_pending
+
+    await soon(has_ended)
 
 
 async def test_store_credit_keeps_the_contract(paid: PaidShop) -> None:
@@ -145,3 +183,73 @@ async def test_a_refund_to_credit_pays_the_next_order_although_each_answer_is_lo
     await paid.stop_workers()
     await paid.shop.store_of_users.delete_prefix(b"users/credit")  # as after a restore of this cluster alone
     assert await violations(paid) == {"charge_missing": 3}
+    assert len(await reconciled(paid.shop.store, paid.shop.store_of_users, apply=False)) == 1
+    assert await balance(paid) == []
+    await reconciled(paid.shop.store, paid.shop.store_of_users)
+    assert (await balance(paid), await violations(paid)) == ([(2500, 0)], {})
+
+
+async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_money(paid: PaidShop) -> None:
+    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(GRANTED_PER_DAY - 999))
+    await paid.shop.stock(paid.staff, "cup", 10, price=1000)
+    order = await bought(paid, 1)
+    await refund(paid, order, 1000, to_credit=True)
+    assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"] == ["refund_failed"]
+    metrics = paid.shop.users.app[METRICS].registry
+    assert metrics.get_sample_value("store_credit_stopped_total", {"reason": "daily_limit"}) == 1
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "x"})
+    await paid.becomes(order, refunded=1000)
+
+    tomorrow = CreditLedger(paid.shop.store_of_users, lambda: now_ms() + 24 * 3_600_000)
+    assert (
+        await tomorrow.answer(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
+    ).is_done
+    with pytest.raises(Problem, match="does not fit"):
+        await tomorrow.answer(CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id))
+
+
+async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
+    of_orders, of_users, user_id = paid.shop.store, paid.shop.store_of_users, paid.buyer.id
+
+    async def after_correction(of_orders: kvstore.Client, of_users: kvstore.Client) -> tuple[int, int]:
+        assert (await audit(of_orders, store_of_users=of_users)).counts
+        await reconciled(of_orders, of_users)
+        assert not await reconciled(of_orders, of_users)
+        assert (await audit(of_orders, store_of_users=of_users)).counts == {}
+        [one] = (await CreditLedger(of_users, now_ms).balances(user_id)).balances
+        return one.available, one.held
+
+    await paid.shop.stock(paid.staff, "cup", 20, price=1000)
+    by_card = await bought(paid, 9)
+    await refund(paid, by_card, 3000, to_credit=True)
+    early = await bought(paid, 1, "store_credit")
+    await of_orders.backup(tmp_path / "orders")
+    await of_users.backup(tmp_path / "users")
+    await refund(paid, early, 300)
+    await refund(paid, by_card, 1000, to_credit=True)
+    await bought(paid, 3, "store_credit")
+    await paid.stop_workers()
+
+    async with embedded_store(await restored(tmp_path / "users")) as old_users:
+        ledger, spend = (
+            CreditLedger(old_users, now_ms),
+            CreditRequest("1:1:authorise", CreditOperation.HOLD, 301, "EUR", user_id),
+        )
+        with pytest.raises(LedgerClosed):
+            await ledger.answer(spend)
+        assert await after_correction(of_orders, old_users) == (300, 0)
+        assert (await ledger.answer(spend)).refusal == "not_enough"
+    async with embedded_store(await restored(tmp_path / "orders")) as old_orders:
+        assert await after_correction(old_orders, of_users) == (2000, 0)
+    assert await after_correction(of_orders, of_users) == (300, 0)  # a run with the wrong orders can be undone
+
+
+async def test_credit_that_was_spent_before_its_grant_is_taken_back_becomes_a_debt(paid: PaidShop) -> None:
+    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(1500))  # no order knows it
+    await paid.shop.stock(paid.staff, "cup", 10, price=1000)
+    order = await bought(paid, 1, "store_credit")
+    await reconciled(paid.shop.store, paid.shop.store_of_users)
+    assert (await balance(paid), await violations(paid)) == ([(-1000, 0)], {})
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+    await paid.becomes(order, state="cancelled")
+    assert await balance(paid) == [(0, 0)]

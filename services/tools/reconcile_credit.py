@@ -1,0 +1,127 @@
+"""`python -m services reconcile-credit`: makes the ledger of store credit agree with the orders again, after a restore.
+
+The orders decide, whichever store was restored. So the ledger gets what they know to have succeeded, and loses what
+they do not know. A request that is still open stays as it is: its job finds the result, or sends it again.
+
+The ledger is closed while it is corrected. So no request takes effect between the read of an order and its correction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Final
+
+import click
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.credit import PROVIDER, CreditOperation, CreditRequest, Hold
+from services.contracts.currencies import amount_text
+from services.contracts.states import PaymentState, RefundState
+from services.orders.order.draft import FullOrder
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import PAYMENTS, decode_payment, decode_refund
+from services.orders.payments.payment_rules import HOLD_LOST
+from services.shared.store.connecting import connect_service
+from services.shared.store.ids import now_ms, order_number
+from services.shared.store.owners import Service
+from services.users.credit import RECEIPTS, CreditLedger, OrderCredit, Receipt
+
+_REFUNDS: Final = b"orders/refund/"
+
+
+async def run_reconciliation(endpoints: str, users_endpoints: str, *, apply: bool) -> None:
+    """Print the corrections, and make them if `apply`. Raises `click.ClickException` and `KvError`."""
+    async with (
+        connect_service(endpoints, Service.ORDERS, is_command=True) as of_orders,
+        kvstore.connect(users_endpoints or endpoints) as of_users,
+    ):
+        for store, service, option in ((of_orders, Service.ORDERS, ""), (of_users, Service.USERS, "users-")):
+            if not (await store.range(prefix=service.prefix, limit=1, keys_only=True)).records:
+                raise click.ClickException(f"--{option}endpoints is not the store of the service {service}")
+        async for line in reconcile_credit(of_orders, of_users, apply=apply):
+            click.echo(line)
+    click.echo("Store credit agrees with the orders, and is open." if apply else "Nothing was changed: add --apply.")
+
+
+async def reconcile_credit(of_orders: kvstore.Client, of_users: kvstore.Client, *, apply: bool) -> AsyncIterator[str]:
+    """Yield a line for each balance that an order changes. With `apply`, correct the ledger, and open it. If that is
+    interrupted, the ledger stays closed until the next run. Raises `KvError`."""
+    ledger, orders = CreditLedger(of_users, now_ms), OrderStore(of_orders)
+
+    async def correct(order_id: int, *, writes: bool) -> list[str] | None:
+        wanted = partial(_wanted, await orders.read(order_id))
+        changes = await ledger.correct(order_id, wanted, writes=writes)
+        if changes is None:
+            return None
+        return [
+            f"order {order_number(order_id)}: the credit of user {user_id} changes by {amount_text(amount, currency)}"
+            for (user_id, currency), amount in changes.items()
+        ]
+
+    differing: list[int] = []
+    for order_id in sorted(await _with_credit(of_orders, of_users)):
+        if (lines := await correct(order_id, writes=False)) is not None:
+            differing.append(order_id)
+            for line in () if apply else lines:
+                yield line
+    if apply:
+        await ledger.set_closed(True)
+        for order_id in differing:
+            for line in await correct(order_id, writes=True) or ():
+                yield line
+        await ledger.set_closed(False)
+
+
+async def _with_credit(of_orders: kvstore.Client, of_users: kvstore.Client) -> set[int]:
+    """Return the ids of the orders that have to do with credit, by either store."""
+    receipts = of_users.scan(prefix=RECEIPTS, keys_only=True)
+    ids = {int(record.key[len(RECEIPTS) :].partition(b":")[0]) async for record in receipts}
+    payments = (decode_payment(record.value) async for record in of_orders.scan(prefix=PAYMENTS))
+    ids |= {one.order_id async for one in payments if one.provider == PROVIDER}
+    refunds = (decode_refund(record.value) async for record in of_orders.scan(prefix=_REFUNDS))
+    return ids | {one.order_id async for one in refunds if one.to_credit}
+
+
+def _wanted(order: FullOrder | None, present: OrderCredit) -> OrderCredit:
+    """Return what the ledger must have of an order. `present` is what it has."""
+    holds: dict[str, Hold] = {}
+    # A refusal has moved nothing, and neither has the release of a hold that never arrived.
+    receipts = {
+        key: one
+        for key, one in present.receipts.items()
+        if one.refusal or (":void" in key and key.rpartition(":")[0] not in present.holds)
+    }
+    if order is None:
+        return OrderCredit(holds, receipts)
+    for payment in order.payments.values():
+        name, new = f"{payment.order_id}:{payment.attempt}", Hold(payment.user_id, payment.amount, payment.currency)
+        hold = present.holds.get(name)
+        if hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new:  # a lost payment had the same key
+            hold = new if payment.authorised else None
+        elif payment.state is PaymentState.CREATED or (payment.state is PaymentState.FAILED and not payment.authorised):
+            hold = None
+        if hold is None or payment.provider != PROVIDER:
+            continue
+        if hold is not new:
+            ended = (f"{name}:capture", f"{name}:void")
+            receipts |= {key: one for key, one in present.receipts.items() if key.startswith(ended)}
+        key = f"{name}:authorise"
+        receipts[key] = Receipt(CreditRequest(key, CreditOperation.HOLD, hold.amount, hold.currency, hold.user_id))
+        if payment.captured:
+            hold = replace(hold, captured=payment.captured, is_released=False)
+        elif payment.state is PaymentState.VOIDED or payment.failure == HOLD_LOST:
+            hold = replace(hold, captured=0, is_released=True)
+        holds[name] = replace(hold, refunded=0)
+    for refund in order.refunds.values():
+        name, key = f"{refund.order_id}:{refund.attempt}", refund.request_key
+        request = CreditRequest(key, CreditOperation.REFUND, refund.amount, refund.currency)
+        if refund.to_credit:
+            request = replace(request, operation=CreditOperation.GRANT, user_id=order.order.user_id)
+        has_arrived = refund.state is RefundState.PENDING and present.receipts.get(key) == Receipt(request)
+        if (refund.state is RefundState.SUCCEEDED or has_arrived) and (refund.to_credit or name in holds):
+            receipts[key] = Receipt(request)
+            if not refund.to_credit:
+                holds[name] = replace(holds[name], refunded=holds[name].refunded + refund.amount)
+    return OrderCredit(holds, receipts)
