@@ -33,19 +33,21 @@ from services.users.service import UserService
 _CLOSED: Final = "closed"
 
 
+def stopped_metric() -> Counter:
+    """Return the metric of the requests that need a person. The caller registers it."""
+    meaning = "Requests for store credit that need a person: the ledger is closed, or a grant is above the daily_limit."
+    stopped = Counter("store_credit_stopped", meaning, ("reason",), registry=None)
+    for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # an alert sees the first one only if there was a 0 before
+        stopped.labels(reason)
+    return stopped
+
+
 class CreditApi:
     def __init__(self, service: UserService, secrets: Callable[[], Sequence[str]]) -> None:
         self._ledger = service.credit
         self._audit = service.audit
         self._secrets = secrets
-        self.stopped = Counter(
-            "store_credit_stopped",
-            "Requests for store credit that need a person: the ledger is closed, or a grant is above the daily_limit.",
-            ("reason",),
-            registry=None,
-        )
-        for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # an alert sees the first one only if there was a 0 before
-            self.stopped.labels(reason)
+        self.stopped = stopped_metric()
 
     @get("/v1/users/me/credit", {200: CreditBody}, access=Access.SIGNED_IN)
     async def read_my_credit(self, call: Call) -> web.Response:

@@ -35,6 +35,7 @@ from services.shared.events.delivery import delivery_metrics
 from services.shared.web.metrics import Metrics
 from services.shared.web.runner import GRACE_S
 from services.shared.work.metrics import WorkMetrics
+from services.users.api_credit import stopped_metric
 from tests.cluster.harness import free_ports, run_command, until
 from tests.fakes.virtual_time import VirtualTime
 from tests.imports import ROOT
@@ -399,6 +400,7 @@ def known_metrics() -> dict[str, set[str]]:
     sent, lag = delivery_metrics(shop)
     sent.labels("orders", "delivered")
     lag.labels("orders")
+    shop.register(stopped_metric())
     found: dict[str, set[str]] = {"up": set()}
     for registry in (registry_of(cast(Any, Node()), LoopPauses(VirtualTime(), VirtualTime())), shop):
         for family in registry.collect():
