@@ -75,7 +75,7 @@ class Shop:
             users = ServiceProcess(
                 "users", clusters[Service.USERS].endpoints, paths[Service.USERS], "--trusted-proxy=127.0.0.1",
                 f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
-                "--store-credit", port=users_port,
+                "--store-credit", f"--credit-per-day={10**12}", port=users_port,
             )  # fmt: skip
             of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}", *_PROVIDERS)
             options = [f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]

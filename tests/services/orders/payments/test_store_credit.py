@@ -250,6 +250,8 @@ async def test_credit_that_was_spent_before_its_grant_is_taken_back_becomes_a_de
     order = await bought(paid, 1, "store_credit")
     await reconciled(paid.shop.store, paid.shop.store_of_users)
     assert (await balance(paid), await violations(paid)) == ([(-1000, 0)], {})
+    lines = await (await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.at_users)).json()
+    assert [lines["data"][0][name] for name in ("operation", "order_id", "amount")] == ["correction", 1, -1500]
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
     await paid.becomes(order, state="cancelled")
     assert await balance(paid) == [(0, 0)]
