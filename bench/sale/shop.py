@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import smtplib
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -54,6 +55,7 @@ class Shop:
     """A `SaleSystem`."""
 
     _setup: Setup
+    _mail_port: int
 
     def __init__(self) -> None:
         self._cluster = Cluster([])
@@ -116,6 +118,8 @@ class Shop:
         except kvstore.KvError as error:
             raise BenchError(f"cannot read the orders: {error}") from None
         check_counts(report, paid, sales)
+        if setup.has_documents:
+            self._check_mails()
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
 
     def check(self) -> None:
@@ -150,11 +154,24 @@ class Shop:
     def _start_mail_server(self) -> None:
         """Start an SMTP server that takes each mail and drops it, and name it in the environment of the shop."""
         setup, (port,) = self._setup, free_ports(1)
-        command = [sys.executable, "-m", "aiosmtpd", "-n", "-l", f"127.0.0.1:{port}", "-c", "aiosmtpd.handlers.Sink"]
-        self._programs["mail server"] = [server := Server("the mail server", command, setup.directory / "mail.log")]
+        command = [sys.executable, "-m", "bench.sale.mail_server", str(port)]
+        server = Server("the mail server", command, setup.directory / "mail.log", environment=setup.environment)
+        self._programs["mail server"], self._mail_port = [server], port
         setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
         setup.environment["SHOP_URL"] = "https://shop.example"
         wait_until(server.name, lambda: accepts(port) or None, [server])
+
+    def _check_mails(self) -> None:
+        """Raise BenchError unless the mail server has got two mails for each order with a contact."""
+
+        async def count_mailed() -> int:
+            async with kvstore.connect(self._url(ADMIN)) as store:
+                return sum([decode_order(record.value).is_mailed async for record in store.scan(prefix=ORDERS)])
+
+        with smtplib.SMTP("127.0.0.1", self._mail_port, "bench") as server:
+            mails, orders = int(server.noop()[1]), asyncio.run(count_mailed())
+        if not 0 < 2 * orders <= mails:
+            raise BenchError(f"the mail server has got {mails:,} mails for {orders:,} orders")
 
     async def _put_invoicing(self) -> None:
         with closing(Connections(self._setup.port, 1)) as service:

@@ -24,6 +24,9 @@ EMAIL_BYTES_MAX: Final = 254  # the longest path of RFC 5321, without its angle 
 # For the API document. The format alone allows `=?` and reserved domains, which `checked_email` refuses.
 EMAIL_SCHEMA: Final = {"format": "email", "not": {"pattern": r"=\?|[@.]([Aa][Rr][Pp][Aa]|invalid|localhost|onion)$"}}
 
+# The large providers at which `a.da@` and `ada@` are the same person. At most others they are two.
+_IGNORE_DOTS: Final = frozenset({"gmail.com", "googlemail.com", "pm.me", "proton.me", "protonmail.com"})
+
 # Some companies use `.local` in their own network. The library's
 # documentation says to change this list.
 SPECIAL_USE_DOMAIN_NAMES.remove("local")
@@ -56,6 +59,14 @@ def mailbox_of(email: str) -> str:
     person, so they are counted together."""
     local, at, domain = normalise_email(email).rpartition("@")
     return f"{local.partition('+')[0] or local}{at}{domain}"
+
+
+def inbox_of(email: str) -> str:
+    """Return the plainest address that reaches the same person as this stored one: in small letters, without the part
+    from + to @, and without dots that the provider ignores. Unlike `mailbox_of`, it is safe to send a secret there."""
+    local, _, domain = email.lower().rpartition("@")
+    local = local.partition("+")[0] or local
+    return f"{local.replace('.', '') if domain in _IGNORE_DOTS else local}@{domain}"
 
 
 def index_name(email: str) -> str:

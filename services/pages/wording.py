@@ -115,7 +115,7 @@ JOB_KINDS: Final = {
     "reconcile": N_("Compare payments with the provider's books"),
     "changes": N_("Compare payments with the provider's books"),
     "users.forget-activity": N_("Remove the activity of an erased customer"),
-    "users.mail": N_("Send a mail"),
+    **dict.fromkeys(("users.mail", "order-mail"), N_("Send a mail")),
 }
 # The subject of these jobs begins with the id of an order.
 JOBS_OF_ORDERS: Final = ("payment", "refund", "expire")

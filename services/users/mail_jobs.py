@@ -2,7 +2,8 @@
 
 A job only names the kind of mail and the user. The worker draws the token, and stores its hash (`mailed/…`) before it
 sends the mail. So no record contains a token. If a worker dies or the mailer fails, the mail is sent again with a new
-token. The first token stays valid, because the first mail may have arrived.
+token. The first token stays valid, because the first mail may have arrived. A token's time begins when it is drawn,
+so a mail that is late still has a link that works.
 
 A job never names an address. The mail goes to the account's email. There are two exceptions, and the account's own
 records have their addresses: the new email that is to be confirmed, and the former one, which gets a notice.
@@ -29,12 +30,11 @@ from typing import Final
 import structlog
 
 import kvstore
-from kvstore import Again, Job, JobRun
-from services.contracts.emails import email_or_none, mailbox_of
-from services.shared.mail.mailers import MAILER_FAILED, Mail, Mailer, NotSent
+from kvstore import Job, JobRun
+from services.contracts.emails import email_or_none
+from services.shared.mail.mailers import Mail, Mailer, NotSent, job_failure
 from services.shared.mail.writing import Templates
 from services.shared.problems import Problem
-from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -51,7 +51,7 @@ from services.users.records import (
     secured_key,
     user_key,
 )
-from services.users.throttle import MAIL_NOTICE, AttemptCounter, Throttle, account_name
+from services.users.throttle import MAIL_NOTICE, AttemptCounter, Throttle, mailbox_name
 
 KIND: Final = "users.mail"
 
@@ -73,7 +73,9 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
 }
 
 TOKEN_TTL_S: Final = 1800  # long enough to find the mail, and no longer
-WANTED_S: Final = 1800  # a link that could not be sent for half an hour is dropped: nobody waits for it any more
+# An address that is not the account's email is kept this long for its mail. While the mail server is down, the job is
+# parked, and staff may need a long weekend to retry it.
+OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
 _LEASE_FILLS_S: Final = 1800.0
 TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
 
@@ -131,15 +133,14 @@ class Mailing:
     async def handle(self, run: JobRun) -> None:
         job = run.job
         purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
-        is_wanted = purpose not in _PAGES or now_ms() <= job.created_ms + WANTED_S * 1000
         try:
-            mail = await self._mail(job) if is_wanted else None
+            mail = await self._mail(job)
             # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
             if mail is not None and (job.attempt > 0 or await self._may_send(mail)):
                 await self._mailer.send(mail)
         except (NotSent, OSError) as error:
             log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
-            raise Again(error.code if isinstance(error, NotSent) else MAILER_FAILED) from None
+            raise job_failure(error) from None
         await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
 
     async def _may_send(self, mail: Mail) -> bool:
@@ -147,7 +148,7 @@ class Mailing:
         if mail.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
             return True
         try:
-            counter = AttemptCounter(MAIL_NOTICE, await account_name(self._store, mailbox_of(mail.to)))
+            counter = AttemptCounter(MAIL_NOTICE, await mailbox_name(self._store, mail.to))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
             log.warning("a notice was dropped, because its mailbox has got too many", kind=mail.kind, mail=mail.id)

@@ -10,8 +10,8 @@
 | `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
 | `mailed/{user}/{hash}` | `MailedToken`: the purpose of a mailed token | when used; within two hours |
-| `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; within two hours |
-| `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; within two hours |
+| `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
+| `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
 | `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |

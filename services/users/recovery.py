@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 import kvstore
-from services.contracts.emails import checked_email, index_name, mailbox_of, normalise_email
+from services.contracts.emails import checked_email, normalise_email
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import parse_id
@@ -41,8 +41,8 @@ from services.users.credentials import (
 from services.users.email_index import email_key, find_account, owner_of, remove_email
 from services.users.mail_jobs import (
     CONFIRM_EMAIL,
+    OTHER_EMAIL_KEPT_S,
     RESET,
-    TOKEN_TTL_S,
     VERIFY_EMAIL,
     ask_for_mail,
     mail_job,
@@ -69,6 +69,7 @@ from services.users.throttle import (
     Throttle,
     account_name,
     address_name,
+    mailbox_name,
 )
 
 _LEASE_FILLS_S: Final = 1800.0
@@ -96,16 +97,14 @@ class Recovery:
         self._throttle = throttle
         self._audit = audit
         self._clock_ms = clock_ms
-        # For an email change that waits: until the mail is sent, and then until its token expires.
-        self._lease = SharedLease(store, 2 * TOKEN_TTL_S, _LEASE_FILLS_S)
+        self._lease = SharedLease(store, OTHER_EMAIL_KEPT_S, _LEASE_FILLS_S)
 
     # --- a new password -----------------------------------------------------------------------------------------------
 
     async def ask_for_reset(self, email: str, origin: Origin) -> None:
         """Ask a worker to mail a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
         email."""
-        mailbox = await account_name(self._store, mailbox_of(index_name(email)))
-        await self._throttle_mail(origin, mailbox)
+        await self._throttle_mail(origin, await mailbox_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
         secured = revision_of(await self._store.get(secured_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
@@ -143,7 +142,7 @@ class Recovery:
         checked = await self._credentials.confirm(user_id, password, origin, "/password")
         # Count mails by sender and by receiver. The counter for the receiver is not the one for password resets,
         # because the owner of that address cannot use this mail to get into an account.
-        mailbox = await account_name(self._store, mailbox_of(email))
+        mailbox = await mailbox_name(self._store, email)
         await self._throttle_mail(origin, f"user-{user_id}", f"to-{mailbox}")
 
         async def body(txn: kvstore.Transaction) -> None:
@@ -162,7 +161,7 @@ class Recovery:
         async with self._store.transaction() as reading:
             user = (await read_user(self._store, reading, user_id)).user
             secured = revision_of(await reading.get(secured_key(user_id)))
-        mailbox = await account_name(self._store, mailbox_of(user.email))
+        mailbox = await mailbox_name(self._store, user.email)
         await self._throttle_mail(origin, f"to-{mailbox}")
         await self._store.txn(success=[mail_job(VERIFY_EMAIL, user_id, secured)])
 

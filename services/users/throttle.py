@@ -29,7 +29,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.emails import mailbox_of
+from services.contracts.emails import index_name, mailbox_of
 from services.shared.problems import Problem
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
@@ -72,8 +72,8 @@ SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
 # Some 100 guesses a day, each with a chance of three in a million. The owner is warned by mail long before that helps.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
-# A stranger can send at most some 50 mails a day to a mailbox. Every mail has a token that works for as long as the
-# longest pause. So somebody who keeps asking for mails in the owner's name does not lock the owner out.
+# A stranger can send at most some 50 mails a day to a `mailbox_name`. Every mail has a token that works for as long as
+# the longest pause. So somebody who keeps asking for mails in the owner's name does not lock the owner out.
 MAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # Notices without a token, such as "your password was changed": five at once, and then one an hour.
 MAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
@@ -142,7 +142,7 @@ class Count(NamedTuple):
 async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str, user_id: int) -> list[Count]:
     """Return all counters of one account. Counters of an address over all accounts belong to nobody, and are left
     out."""
-    name, mailbox = await account_name(store, email), await account_name(store, mailbox_of(email))
+    name, mailbox = await account_name(store, email), await mailbox_name(store, email)
     pairs = AttemptCounter(SIGN_IN_PAIR, f"{name}/").key
     found = await txn.range(prefix=pairs, limit=_EXPORTED_MAX)
     counts = [
@@ -170,6 +170,14 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
 async def account_name(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym of an email that names the account in counters. The account need not exist."""
     return await personal_data(store, Service.USERS).pseudonym(email)
+
+
+async def mailbox_name(store: kvstore.Client, email: str) -> str:
+    """Return the pseudonym by which the mails to an email count. All of `ada+…@` count together, but apart from `ada@`.
+    Anybody can invent such an address. Its mails are of no use to the account `ada@`, so they must not use up hers."""
+    name = index_name(email)
+    mailbox = mailbox_of(name)
+    return await account_name(store, mailbox if mailbox == name else f"+ {mailbox}")
 
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:

@@ -19,7 +19,7 @@ class Pki:
     """One directory with all files. `shop` is a client, and `proxy` a server with the addresses of n1.
 
     `n1-expired` and `n1-early` are n1 at another time. `stranger.pem` is another CA, and `n1-stranger` is what it says
-    of n1.
+    of n1. `elsewhere` is a server on another host.
     """
 
     def __init__(self, path: Path) -> None:
@@ -34,6 +34,7 @@ class Pki:
         self.write("n1-early", issue(self.authority, "n1", [], now=now + _MONTHS))
         self.write("n1-stranger", issue(stranger, "n1", []))
         self.write("proxy", issue(self.authority, "proxy", ["n1", "127.0.0.1", "localhost"], is_server=True))
+        self.write("elsewhere", issue(self.authority, "elsewhere", [], is_server=True))
         self.write("shop", issue(self.authority, "shop", None))
 
     def write(self, name: str, issued: Issued) -> None:

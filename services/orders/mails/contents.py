@@ -16,6 +16,8 @@ from services.contracts.prices import PriceMode, rate_text
 from services.orders.order.draft import FullOrder
 from services.orders.order.mail_jobs import OrderMail
 
+LINKS: Final = "order-links"  # the mail with the links to several orders
+
 # By the first word of the carrier's name, in small letters.
 _TRACKING: Final = {
     "dhl": "https://www.dhl.com/global-en/home/tracking.html?tracking-id=",
@@ -46,6 +48,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderMail.SHIPPED: {**_OF_ORDER, **_PARCEL, "tracking_link": "https://carrier.example/1"},
     OrderMail.REFUNDED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
     OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
+    LINKS: {"orders": [{"number": "1234", "link": "https://shop.example/"}]},
 }
 
 

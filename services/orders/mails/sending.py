@@ -1,39 +1,55 @@
 """Sends the mails about orders. Each process of the order service takes part, because it can decrypt an email.
 
 The jobs have a queue of their own, so a mail server that is slow or down delays no payment. A mail that fails is tried
-again for about two hours. Then, or if the server refuses it for good, its job is parked until staff retry it.
+again for about three days. Then, or if the server refuses it for good, its job is parked until staff retry it.
 
 Anybody can order with another person's email. So a mailbox gets only `UNPAID_MAILS_MAX` mails a day about orders that
-nobody has paid. Mails about paid orders and about parcels are always sent. The key `orders/mailbox/{day}/{pseudonym}`
-has the ids of the mails that count, and a lease deletes it.
+nobody has paid. Further orders are collected: every half hour, one mail has the links to all of them. So a stranger can
+neither flood a mailbox, nor keep a link from its owner. Mails about paid orders and about parcels are always sent.
+
+| key, after `orders/mailbox/` | holds |
+|---|---|
+| `{pseudonym}/{day}` | nothing: its version is the number of mails. A lease deletes it |
+| `{pseudonym}/collected/{order}` | the order's `user_id`: its link is still to be sent |
 """
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 import structlog
 
 import kvstore
-from kvstore import Again, JobRun, Park
-from services.contracts.emails import mailbox_of
+from kvstore import JobRun
+from services.contracts.emails import inbox_of
 from services.contracts.orders import is_guest
-from services.orders.mails.contents import values_of
-from services.orders.order.contacts import guest_token, read_ship_to
-from services.orders.order.mail_jobs import OrderMail
+from services.orders.mails.contents import LINKS, values_of
+from services.orders.order.contacts import signed_token
+from services.orders.order.draft import full_order
+from services.orders.order.mail_jobs import OrderMail, is_outdated
 from services.orders.order.order_store import OrderStore
-from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, Mail, Mailer, NotSent
+from services.orders.order.records import ShipTo, address_key, decode_order, order_key
+from services.shared.mail.mailers import Mailer, NotSent, job_failure
 from services.shared.mail.writing import Templates
+from services.shared.store.ids import now_ms, order_number
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
+from services.shared.store.records import read_keys
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 
 UNPAID_MAILS_MAX: Final = 10  # five orders by bank transfer, with two mails each
+COLLECT_MS: Final = 1800_000  # 48 mails a day, as for the links of an account
+LINKS_MAX: Final = 200  # in one mail. Its HTML stays below the 100 KB at which Gmail cuts it off
 _BEFORE_PAYING: Final = (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE)
+_WITHOUT_PARTS: Final = (OrderMail.RECEIVED, OrderMail.PAID)
 _DAY_S: Final = 24 * 3600
-_AT_ONCE: Final = 16  # in each process. A mail server accepts only some dozen connections from one sender
+# Requests that reach the store together share a round of Raft, and cost a fraction of single ones. So many jobs run at
+# once, and they call the store only at multiples of `_TICK_S`. The mailer limits its connections by itself.
+_AT_ONCE: Final = 512
+_TICK_S: Final = 0.1
 
 log = structlog.get_logger("services.orders")
 
@@ -44,6 +60,7 @@ class OrderMails:
     def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates) -> None:
         self._store = store
         self._orders = OrderStore(store)
+        self._personal = personal_data(store, Service.ORDERS)
         self._mailer = mailer
         self._templates = templates
         self._lease = SharedLease(store, _DAY_S, 3600.0)
@@ -51,46 +68,83 @@ class OrderMails:
         self.worker = Worker(store, queue, {jobs.MAIL_JOB: self._handle}, at_once=_AT_ONCE)
 
     async def _handle(self, run: JobRun) -> None:
+        job = run.job
+        await _next_tick()
         try:
-            mail = await self._mail(run.job)
-            if mail is not None:
-                await self._mailer.send(mail)
+            writes = await (self._send_links(job) if job.arguments["mail"] == LINKS else self._send(job))
         except (NotSent, OSError) as error:
-            code = error.code if isinstance(error, NotSent) else MAILER_FAILED
-            log.error("mail failed", mail=run.job.subject, attempt=run.job.attempt, why=str(error))
-            raise (Park(code, str(error)) if code == MAIL_REFUSED else Again(code)) from None
-        await run.finish()
+            log.error("mail failed", mail=job.subject, attempt=job.attempt, why=str(error))
+            raise job_failure(error) from None
+        await _next_tick()
+        await run.finish(success=writes)
 
-    async def _mail(self, job: kvstore.Job) -> Mail | None:
-        """Return the mail of a job, or None if its receiver was erased or has got too many. Raises `NotSent`."""
+    async def _send(self, job: kvstore.Job) -> list[kvstore.Operation]:
+        """Send a mail about an order, unless it is outdated, or its receiver was erased or has got too many. Return
+        the writes that end the job. Raises `NotSent`."""
         order_id, kind = job.arguments["order"], OrderMail(job.arguments["mail"])
-        found, contact = await self._orders.read(order_id), await read_ship_to(self._store, order_id)
-        if found is None or contact is None or not contact.email:
-            return None
-        order = found.order
-        if kind in _BEFORE_PAYING and not order.captured and not await self._may_get(contact.email, job):
-            log.warning("a mail about an unpaid order was dropped: its mailbox has got too many", mail=job.subject)
-            return None
-        link = f"{self._templates.shop_url}/orders/{order_id}"
-        if is_guest(order.user_id):
-            link += f"?token={await guest_token(self._store, order)}"
-        language = contact.language.replace("_", "-")
+        record, address = await read_keys(self._store, (order_key(order_id), address_key(order_id)))
+        contact = await self._contact(address)
+        if record is None or contact is None:
+            return []
+        order = decode_order(record.value)
+        # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
+        if kind in _BEFORE_PAYING and not order.captured and not job.attempt:
+            mailbox = await self._personal.pseudonym(f"mailbox {inbox_of(contact.email)}")
+            if not await self._count(mailbox, job):
+                collected = kvstore.Put(b"%b%d" % (_collected(mailbox), order_id), b"%d" % order.user_id)
+                return [collected, _links_job(mailbox, (now_ms() // COLLECT_MS + 1) * COLLECT_MS)]
+        found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
+        found = found or full_order(order, record.mod_revision, {}, has_address=True)
+        if is_outdated(found, kind, job.arguments["number"]):
+            return []
+        language, link = contact.language.replace("_", "-"), await self._link(order_id, order.user_id)
         values = values_of(found, kind, job.arguments["number"], language, link)
-        return self._templates.write(job.subject, kind, contact.email, language, values)
+        await self._mailer.send(self._templates.write(job.subject, kind, contact.email, language, values))
+        return []
 
-    async def _may_get(self, email: str, job: kvstore.Job) -> bool:
-        """Count a mail about an unpaid order, and return whether it is within the limit. Each mail counts once."""
-        local, _, domain = mailbox_of(email).rpartition("@")
-        mailbox = f"mailbox {local.replace('.', '')}@{domain}"  # some large providers ignore the dots
-        name = await personal_data(self._store, Service.ORDERS).pseudonym(mailbox)
-        key, mail_id = f"orders/mailbox/{job.created_ms // 1000 // _DAY_S}/{name}".encode(), job.subject.encode()
+    async def _send_links(self, job: kvstore.Job) -> list[kvstore.Operation]:
+        """Send one mail with the links to the collected orders of a mailbox. Return the writes that end the job. Raises
+        `NotSent`."""
+        mailbox = job.arguments["mailbox"]
+        page = await self._store.range(prefix=_collected(mailbox), limit=LINKS_MAX)
+        owners = {int(record.key.rpartition(b"/")[2]): int(record.value) for record in page.records}
+        contacts = [await self._contact(one) for one in await read_keys(self._store, map(address_key, owners))]
+        orders = [
+            {"number": order_number(order_id), "link": await self._link(order_id, user_id)}
+            for (order_id, user_id), contact in zip(owners.items(), contacts, strict=True)
+            if contact is not None
+        ]
+        if first := next(filter(None, contacts), None):
+            id_ = f"{job.subject}-{max(record.mod_revision for record in page.records)}-{min(owners)}"
+            to, language = inbox_of(first.email), first.language.replace("_", "-")
+            await self._mailer.send(self._templates.write(id_, LINKS, to, language, {"orders": orders}))
+        sent = [kvstore.Delete(record.key) for record in page.records]
+        return [*sent, _links_job(mailbox, now_ms())] if page.more else [*sent]
 
-        async def count(txn: kvstore.Transaction) -> bool:
-            record = await txn.get(key)
-            counted = record.value.split() if record is not None else []
-            if mail_id in counted or len(counted) >= UNPAID_MAILS_MAX:
-                return mail_id in counted
-            txn.put(key, b" ".join([*counted, mail_id]), lease=await self._lease.take())
-            return True
+    async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
+        """Return the contact in the address record of an order, or None if it was erased."""
+        contact = None if address is None else await self._personal.decode(ShipTo, address.value)
+        return contact if contact is not None and contact.email else None
 
-        return await self._store.run_transaction(count)
+    async def _link(self, order_id: int, user_id: int) -> str:
+        link = f"{self._templates.shop_url}/orders/{order_id}"
+        return f"{link}?token={await signed_token(self._personal, order_id, user_id)}" if is_guest(user_id) else link
+
+    async def _count(self, mailbox: str, job: kvstore.Job) -> bool:
+        """Count a mail about an unpaid order, and return whether it is within the limit."""
+        key = f"orders/mailbox/{mailbox}/{job.created_ms // 1000 // _DAY_S}".encode()
+        few = kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, UNPAID_MAILS_MAX)
+        return (await self._store.txn([few], [kvstore.Put(key, b"", lease=await self._lease.take())])).succeeded
+
+
+def _collected(mailbox: str) -> bytes:
+    return f"orders/mailbox/{mailbox}/collected/".encode()
+
+
+def _links_job(mailbox: str, due_ms: int) -> kvstore.Put:
+    """Return the write of the job that sends collected links. All writes with the same time make one job."""
+    return jobs.put(Service.ORDERS, jobs.MAIL_JOB, f"{LINKS}-{mailbox}", due_ms=due_ms, mail=LINKS, mailbox=mailbox)
+
+
+async def _next_tick() -> None:
+    await asyncio.sleep(_TICK_S - asyncio.get_running_loop().time() % _TICK_S)

@@ -16,7 +16,7 @@ from typing import Final
 
 import kvstore
 from services.contracts.orders import GUEST_IDS
-from services.orders.order.records import Order, ShipTo, address_key
+from services.orders.order.records import ShipTo, address_key
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
@@ -45,13 +45,8 @@ async def guest_number(personal: PersonalData, name: str) -> int:
     return GUEST_IDS[int(await personal.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
 
 
-async def guest_token(store: kvstore.Client, order: Order) -> str:
-    """Return the token of a guest's order. It needs no escaping in a URL."""
-    return await signed_token(personal_data(store, Service.ORDERS), order.id, order.user_id)
-
-
 async def signed_token(personal: PersonalData, order_id: int, user_id: int) -> str:
-    """Return the token of the order with this id and `user_id`."""
+    """Return the token of the guest's order with this id and `user_id`. It needs no escaping in a URL."""
     assert user_id in GUEST_IDS, "a link must not get around the sign-in of an account"
     start = f"{GUEST_TOKEN_START}{order_id}-{user_id}"
     return f"{start}-{await personal.pseudonym(f'order link {start}')}"

@@ -54,6 +54,15 @@ def mail_jobs(before: WithParts, after: WithParts) -> list[kvstore.Put]:
     return [mail_job(after.order, kind, number) for kind, number in _news(before, after)]
 
 
+def is_outdated(now: WithParts, kind: OrderMail, number: int) -> bool:
+    """Return whether a mail that is late would say something wrong about money."""
+    if kind is OrderMail.PAYMENT_DUE:
+        return now.payments[number].is_unwanted or not now.payments[number].instructions
+    if kind in (OrderMail.REFUNDED, OrderMail.REFUND_FAILED):
+        return (now.refunds[number].state in _GIVEN_BACK) != (kind is OrderMail.REFUNDED)
+    return False
+
+
 def _news(before: WithParts, after: WithParts) -> Iterator[tuple[OrderMail, int]]:
     if _has_become_paid(before, after):
         yield OrderMail.PAID, 0

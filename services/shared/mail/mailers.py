@@ -15,6 +15,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec import Struct
 
+from kvstore import Again, Park
 from services.shared.private_files import make_private_directory, new_file
 
 MAIL_DIRECTORY: Final = "data/mail"
@@ -47,6 +48,12 @@ class NotSent(Exception):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.code = code
+
+
+def job_failure(error: NotSent | OSError) -> Again | Park:
+    """Return what the job of a mail raises. A mail that is refused for good is parked, and any other is tried again."""
+    code = error.code if isinstance(error, NotSent) else MAILER_FAILED
+    return Park(code, str(error)) if code == MAIL_REFUSED else Again(code)
 
 
 class Mailer(Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -52,6 +53,8 @@ def open_mail(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]
         name = mailer.name
         if not shop_url:
             raise CannotServe("startup_failed", "mails have links to the shop: set SHOP_URL, or give --shop-url")
+    if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
+        raise CannotServe("startup_failed", f"SHOP_URL must be like https://shop.example, not {shop_url!r}")
     templates = Templates(name, shop_url or SHOP_URL, own)
     if own is not None:  # a test tries ours
         templates.check(examples)

@@ -37,7 +37,10 @@ _DELIVERIES: Final = {
     service: kvstore.Queue(service.prefix + b"delivery/", partitions=2, parked=queue.parked_prefix)
     for service, queue in _QUEUES.items()
 }
-_MAILS: Final = kvstore.Queue(b"orders/mail/", partitions=4, parked=_QUEUES[Service.ORDERS].parked_prefix)
+# A mail is tried for about three days. So nobody has to retry all mails of a weekend on which the mail server was down.
+_MAILS: Final = kvstore.Queue(
+    b"orders/mail/", partitions=4, attempts_max=340, pause_max_s=900.0, parked=_QUEUES[Service.ORDERS].parked_prefix
+)
 
 
 def queue_of(service: Service, kind: str = "") -> kvstore.Queue:

@@ -5,42 +5,62 @@ from __future__ import annotations
 import asyncio
 import email
 import email.policy
+import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from email.message import EmailMessage
+from typing import Any
 
-from aiosmtpd.smtp import SMTP, Envelope, Session
+from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
 
 TAKEN = "250 OK"
+PASSWORD = "se/cr?et#%@é"
 
 
 class MailServer:
-    """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each mail."""
+    """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each mail.
+    `logins` has each password that it was sent, and whether that was with TLS. Only `PASSWORD` is right."""
 
     def __init__(self) -> None:
         self.mails: list[tuple[list[str], EmailMessage]] = []
         self.answer: Callable[[], str] = lambda: TAKEN
         self.url = ""
+        self.logins: list[tuple[str, bool]] = []
+        self.connections: list[SMTP] = []
+        self.accepted = 0
 
     @classmethod
     @asynccontextmanager
-    async def open(cls) -> AsyncIterator[MailServer]:
+    async def open(cls, tls: ssl.SSLContext | None = None, *, starts_tls: bool = False) -> AsyncIterator[MailServer]:
+        """With `tls`, a connection has TLS from the start, or after STARTTLS. Passwords are welcome also without it."""
         self = cls()
-        connections: list[SMTP] = []
+        connections = self.connections
 
         def connection() -> SMTP:
-            connections[:] = [one for one in connections if one.transport is not None]
-            connections.append(SMTP(self, hostname="mail.example", enable_SMTPUTF8=True))
+            connections[:] = [one for one in connections if one.transport is not None or one.session is None]
+            options: dict[str, Any] = {"authenticator": self._log_in, "auth_require_tls": False}
+            options["tls_context"] = tls if starts_tls else None
+            connections.append(SMTP(self, hostname="mail.example", enable_SMTPUTF8=True, **options))
+            self.accepted += 1
             return connections[-1]
 
-        async with await asyncio.get_running_loop().create_server(connection, "127.0.0.1", 0) as server:
+        loop = asyncio.get_running_loop()
+        async with await loop.create_server(connection, "127.0.0.1", 0, ssl=None if starts_tls else tls) as server:
             self.url = f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}?from=Lamps <shop@lamps.example>"
             try:
                 yield self
             finally:
-                for one in connections:
-                    if one.transport is not None:
-                        one.transport.close()
+                self.hang_up()
+
+    def hang_up(self) -> None:
+        for one in self.connections:
+            if one.transport is not None:
+                one.transport.abort()
+
+    def _log_in(self, server: SMTP, _: Session, __: Envelope, ___: str, given: LoginPassword) -> AuthResult:
+        assert server.transport is not None
+        self.logins.append((given.password.decode(), server.transport.get_extra_info("ssl_object") is not None))
+        return AuthResult(success=given.password.decode() == PASSWORD, handled=False)
 
     async def handle_RCPT(self, _: SMTP, __: Session, envelope: Envelope, address: str, ___: list[str]) -> str:
         answer = self.answer()

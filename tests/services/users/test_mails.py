@@ -6,9 +6,9 @@ import pytest
 
 from services.contracts.emails import email_or_none
 from services.users.mail_jobs import NOTICE_PASSWORD, mail_job
-from services.users.throttle import MAIL_NOTICE
+from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE
 from tests.services.helpers.shop import PASSWORD, Shop
-from tests.services.users.test_recovery import no_jobs
+from tests.services.users.test_recovery import ask_reset, no_jobs
 
 
 async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:
@@ -36,6 +36,15 @@ async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
 
     assert await no_jobs(shop.store)
     assert len(shop.outbox.mails) == MAIL_NOTICE.free + 1
+
+
+async def test_a_stranger_cannot_use_up_the_mails_of_an_account(shop: Shop) -> None:
+    """No mail goes to an invented `ada+1@`. If such requests counted, Ada could never ask for a new password."""
+    ada = await shop.register()
+    invented = ada.email.replace("@", "+1@")
+    assert [(await ask_reset(shop, invented)).status for _ in range(MAIL_ACCOUNT.free + 2)][-1] == 429
+    assert (await ask_reset(shop, ada.email)).status == 202
+    assert (await shop.outbox.next("password-reset")).to == ada.email
 
 
 @pytest.mark.parametrize(

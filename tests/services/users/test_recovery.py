@@ -201,15 +201,14 @@ async def test_a_failed_mail_is_repeated_with_another_token(shop: Shop) -> None:
     assert (await complete(shop, token)).status == 204
 
 
-async def test_an_outdated_mail_is_not_sent(shop: Shop) -> None:
+async def test_a_mail_that_is_late_has_a_link_that_works(shop: Shop) -> None:
     ada = await shop.register()
     put = mail_job("password-reset", ada.id)
     job = json.loads(put.value)
     long_ago = now_ms() - 3_600_000
     old = json.dumps({**job, "created_ms": long_ago, "due_ms": long_ago}).encode()
     await shop.store.put(jobs.queue_of(Service.USERS).key(KIND, job["subject"], long_ago), old)
-    assert await no_jobs(shop.store)
-    assert shop.outbox.mails == []
+    assert (await complete(shop, (await shop.outbox.next("password-reset")).token)).status == 204
 
 
 # --- another email ----------------------------------------------------------------------------------------------------
@@ -295,13 +294,12 @@ async def test_mails_as_files(tmp_path: Path) -> None:
     assert json.loads(written.read_text())["token"] == "7.token"
 
 
-async def test_a_pending_email_change_lives_as_long_as_its_token(shop: Shop) -> None:
+async def test_a_pending_email_change_outlasts_a_weekend_without_a_mail_server(shop: Shop) -> None:
     ada = await shop.register()
     assert (await ask_email(shop, ada, "new@example.com", PASSWORD)).status == 202
     waiting = await shop.store.get(email_change_key(ada.id))
     assert waiting is not None
-    # Half of that time is for the lease to collect further records.
-    assert (await shop.store.lease_status(waiting.lease)).ttl_ms >= 4 * TOKEN_TTL_S * 1000
+    assert (await shop.store.lease_status(waiting.lease)).ttl_ms >= 4 * 24 * 3600 * 1000
 
 
 async def test_the_audit_log_has_changes_of_emails_and_passwords(shop: Shop) -> None:

@@ -10,10 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from services.contracts.emails import inbox_of
 from services.contracts.states import RefundState
 from services.orders.mails import sending
 from services.orders.mails.contents import EXAMPLES, values_of
-from services.orders.order.mail_jobs import OrderMail, mail_jobs
+from services.orders.order.mail_jobs import OrderMail, is_outdated, mail_job, mail_jobs
 from services.orders.order.order_store import OrderStore
 from services.shared.mail.mailers import Mail, NotSent
 from services.shared.store.owners import Service
@@ -70,14 +71,21 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
     failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
     (job,) = mail_jobs(found, failed)
     assert job.key.endswith(b"order-refund-failed-1")
+    # Mails may be late, and overtake each other. The last one that the customer gets must be true.
+    assert [is_outdated(one, OrderMail.REFUNDED, 1) for one in (found, failed)] == [False, True]
+    assert [is_outdated(one, OrderMail.REFUND_FAILED, 1) for one in (found, failed)] == [True, False]
 
 
 async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
-        await ordered(paid, payment={"provider": "bank_transfer"})
+        placed = await ordered(paid, payment={"provider": "bank_transfer"})
         assert "IBAN" in (await outbox.next("order-payment-due")).text
+        await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel")
+        cancelled = await OrderStore(store).read(placed["order"]["id"])
+        assert cancelled is not None
+        await store.txn(success=[mail_job(cancelled.order, OrderMail.PAYMENT_DUE, 1)])  # it is late: nothing is due
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "bob@example.com"},
             "payment": {"provider": "cash_on_delivery"},
@@ -123,13 +131,31 @@ async def test_a_server_that_fails_loses_no_mail_and_delays_no_payment(
 async def test_a_stranger_cannot_flood_a_mailbox(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """And cannot keep a link from its owner: the further ones come together."""
     monkeypatch.setattr(sending, "UNPAID_MAILS_MAX", 2)
+    monkeypatch.setattr(sending, "LINKS_MAX", 2)
+    monkeypatch.setattr(sending, "COLLECT_MS", 10**13)  # the test must not meet the end of such a time
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 10_000)
-        for email in ("ada@example.com", "ADA+1@example.com", "a.da@example.com", "ada+2@EXAMPLE.com"):
-            await ordered(paid, email)
-        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        spellings = ("ada@gmail.com", "ADA+1@gmail.com", "a.da@gmail.com", "ada+2@GMAIL.com", "a.d.a+@gmail.com")
+        placed = [await ordered(paid, email) for email in spellings]
+        await count_becomes(store, b"orders/mailbox/", 1 + 3)
+        await count_becomes(store, QUEUE.jobs_prefix, 1)
         assert len(outbox.mails) == 2
-        await ordered(paid, payment=CARD)
+        (waiting,) = (await store.range(prefix=QUEUE.jobs_prefix)).records
+        job = QUEUE.read(waiting)
+        assert job is not None
+        await store.txn(*QUEUE.move(waiting, job, QUEUE.clock_ms())[1:])
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await count_becomes(store, b"orders/mailbox/", 1)
+        assert [(mail.kind, mail.to) for mail in outbox.mails[2:]] == [("order-links", "ada@gmail.com")] * 2
+        assert len({mail.id for mail in outbox.mails}) == 4
+        assert [sum(f'{one["token"]}"' in mail.html for mail in outbox.mails) for one in placed] == [1] * 5
+        await ordered(paid, "ada@gmail.com", payment=CARD)
         await outbox.next("order-paid")
+
+
+def test_links_of_two_people_never_share_a_mail() -> None:
+    people = ("ada@example.com", "a.da@example.com", "ada@straße.example", "ada@strasse.example")
+    assert tuple(map(inbox_of, people)) == people
