@@ -82,7 +82,7 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         await paid.shop.stock(paid.staff, "cup", 2)
         placed = await ordered(paid, payment={"provider": "bank_transfer"})
         assert "IBAN" in (await outbox.next("order-payment-due")).text
-        await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel")
+        await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
         await store.txn(success=[mail_job(cancelled.order, OrderMail.PAYMENT_DUE, 1)])  # it is late: nothing is due
