@@ -15,7 +15,7 @@ The ledger of store credit stays, because it is bookkeeping and names the person
 After a restore, the accounts that were erased since the backup are erased again: see `erased_list.py`.
 
 Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
-four hours. If the mailer fails, a former email stays for up to two hours, but nobody can decrypt it.
+four hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
 
 Deleted data stays in the store's history and log until these are compacted, and in old backups. The
 deployment says how long that takes (`Retention`). The answer to an erasure has the date by which all copies are gone,
