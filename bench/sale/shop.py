@@ -108,7 +108,7 @@ class Shop:
             yield count
 
     def audit(self, sales: int) -> str:
-        setup, command = self._setup, self._command("audit", "--json")
+        setup, command = self._setup, self._command("audit", "--json", "--declined-cards", "0")
         done = subprocess.run(command, env=setup.environment, cwd=setup.directory, capture_output=True, text=True)
         if done.returncode != 0:
             raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")

@@ -192,6 +192,11 @@ class PaymentFlow(StrEnum):
     ON_DELIVERY = "on_delivery"
 
     @property
+    def takes_cards(self) -> bool:
+        """Whether somebody could try a card in this way."""
+        return self is PaymentFlow.TOKEN or self is PaymentFlow.REDIRECT
+
+    @property
     def is_by_hand(self) -> bool:
         """Whether staff record the money that comes and goes, because no provider tells of it."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)

@@ -106,8 +106,11 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
     order = trials.found.order
     if trials.allows(payment_rules.refund, 1, ""):
         refunded = trials.refunded
-        shipped = ((line, line.shipped - refunded.pieces(line)) for line in order.lines if refunded.left(line))
-        pieces = tuple(LineItem(line.sku, count) for line, count in shipped)
+        pieces = tuple(
+            LineItem(line.sku, 0 if line.missed else line.shipped - refunded.pieces(line))
+            for line in order.lines
+            if refunded.left(line)
+        )
         is_paid = order.captured >= order.owed
         yield ActionBody(
             OrderAction.REFUND,

@@ -53,6 +53,7 @@ from services.orders.order.records import (
     user_orders_of,
 )
 from services.orders.payments.api import WaitQuery
+from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.results import PaymentResults
 from services.orders.prices.pricing import Asker
 from services.orders.staff.notes import forget_notes
@@ -69,7 +70,7 @@ from services.shared.web.answers import json_response
 from services.shared.web.bodies import RequestBody, Text
 from services.shared.web.client_addresses import client_address
 from services.shared.web.endpoints import Access, Call, Condition, EventStream, get, post
-from services.shared.web.etags import tagged_response
+from services.shared.web.etags import require_match, tagged_response
 from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.web.tokens import Role
 
@@ -115,7 +116,9 @@ class OrderEndpoints:
         orders: OrderStore,
         feed: EventFeed,
         results: PaymentResults,
+        methods: PaymentMethods,
     ) -> None:
+        self._methods = methods
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
         self._placement = placement
@@ -172,7 +175,7 @@ class OrderEndpoints:
 
     async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Answer:
         how = body.payment
-        has_card = how is not UNSET and bool(how.token)
+        has_card = how is not UNSET and (bool(how.token) or self._methods.takes_cards(how.provider))
         # The network address costs time, so it is read only if a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Asker(user_id, address, await network_number(self._personal, address) if has_card else 0)
@@ -269,18 +272,22 @@ class OrderEndpoints:
         access=Access.SIGNED_IN,
         idempotent=True,
         condition=Condition.OFFERED,
-        problems=("order_state", "not_in_order", "forbidden"),
+        problems=("order_state", "not_in_order", "forbidden", "precondition_required"),
     )
     async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Answer:
         """Cancel an order
 
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
         `cancelling`. With unpaid cash on delivery, it is possible again after all shipped goods were returned.
+
+        Staff have to send `If-Match` to cancel the order of somebody else.
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")
 
         def cancel(draft: Draft) -> None:
+            if draft.order.user_id != call.caller.user_id:
+                require_match(call.request)
             cancellation_rules.cancel(draft, body.reason, line_items(draft, body.written_off))
 
         return await self._orders.change(call.command, call.caller, id, cancel)
@@ -290,7 +297,7 @@ class OrderEndpoints:
         {200: OrderBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order", "too_many_refunds"),
     )
     async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Answer:

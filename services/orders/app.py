@@ -119,7 +119,7 @@ def create_app(
     api.add(StockApi(catalogue), tag="Stock")
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
-    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results), tag="Orders")
+    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results, methods), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")

@@ -10,6 +10,7 @@ import click
 import uvloop
 
 from services.orders.catalogue.limits import Limits
+from services.orders.payments.declines import DECLINED_CARDS
 from services.shared.command_line import (
     INSECURE_HELP,
     Commands,
@@ -81,7 +82,7 @@ def provider_options(command: F) -> F:
     help="The most pieces of a scarce product that a customer's unpaid orders may hold.",
 )  # fmt: skip
 @click.option(
-    "--declined-cards", type=click.IntRange(0), default=10, show_default=True,
+    "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
     help="The most cards of one customer that may be declined in an hour. A network address may have five times as"
     " many. 0: no limit.",
 )  # fmt: skip

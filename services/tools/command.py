@@ -10,6 +10,7 @@ from typing import Any
 import click
 import uvloop
 
+from services.orders.payments.declines import DECLINED_CARDS
 from services.shared.command_line import (
     INSECURE_HELP,
     Command,
@@ -45,6 +46,10 @@ main.add_command(flash_sale)
     multiple=True,
     help="Also check the books of this payment provider: its name, or module:function. Repeat it for several.",
 )
+@click.option(
+    "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
+    help="The limit with which the order service runs. 0: no limit.",
+)  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.option("--list-checks", is_flag=True, help="List the checks, and run none.")
 def audit(
@@ -52,6 +57,7 @@ def audit(
     users_endpoints: str,
     psp_url: str | None,
     providers: tuple[str, ...],
+    declined_cards: int,
     as_json: bool,
     list_checks: bool,
 ) -> None:
@@ -71,7 +77,9 @@ def audit(
             return
         names = (*providers, "sandbox") if psp_url else providers
         opened = load_providers(names, psp_url or SANDBOX_URL) if names else ()
-        sys.exit(uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json)))
+        sys.exit(
+            uvloop.run(run_audit(endpoints, users_endpoints, opened, as_json=as_json, declined_cards=declined_cards))
+        )
     except (CannotServe, OSError) as error:  # the usual exit code 1 would mean violations
         drop_output()
         click.ClickException(str(error)).show()
@@ -282,7 +290,7 @@ def shoppers(endpoints: str, users_endpoints: str, as_json: bool, **options: Any
     It uses only the store of the user service, to create an account for staff as `create-staff` does.
 
     The customers share a few accounts. For more than some minutes, start the services with --customer-kib-per-day 0,
-    and the order service with --declined-cards 0. Otherwise the accounts reach their limits, and are refused.
+    and the order service and the auditor with --declined-cards 0. Otherwise the accounts reach their limits.
     """
     from services.tools.shoppers.command import run_shoppers
     from services.tools.shoppers.simulation import Options

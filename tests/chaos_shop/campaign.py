@@ -373,7 +373,8 @@ class ShopChaos(Campaign[Options]):
     async def _audit(self, shop: Shop) -> Any:
         """Return the auditor's report. Raises Violation if it could not do its work."""
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "services", "audit", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
+            sys.executable, "-m", "services", "audit", "--declined-cards=1000",
+            "--endpoints", shop.clusters[Service.ORDERS].endpoints,
             "--users-endpoints", shop.clusters[Service.USERS].endpoints, "--psp-url", shop.url("psp"), "--json",
             cwd=ROOT, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip

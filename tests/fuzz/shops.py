@@ -200,7 +200,7 @@ class FuzzedShop:
         return int(placed["id"])
 
     async def _post(self, session: aiohttp.ClientSession, who: str, path: str, **body: Any) -> Any:
-        headers = {**self.headers(who), "Idempotency-Key": f"first-{next(self._keys)}"}
+        headers = {**self.headers(who), "Idempotency-Key": f"first-{next(self._keys)}", "If-Match": "*"}
         async with session.post(path, json=body or None, headers=headers) as answer:
             assert answer.status in (200, 201), f"{path}: {await answer.text()}"
             return await answer.json()

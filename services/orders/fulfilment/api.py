@@ -84,7 +84,7 @@ class FulfilmentEndpoints:
         {201: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order", "not_paid", "no_delivery_address", "insufficient_stock"),
     )
     async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Answer:
@@ -127,7 +127,7 @@ class FulfilmentEndpoints:
         {200: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order"),
     )
     async def lose_shipment(self, call: Call, id: Id, number: Number, body: LossInput) -> Answer:
@@ -147,7 +147,7 @@ class FulfilmentEndpoints:
         {200: ShipmentBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order"),
     )
     async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Answer:
@@ -224,7 +224,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
     )
     async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Answer:

@@ -93,7 +93,8 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
         draft.take_from_stock(line.sku, held)
         draft.replace_from_hand(line.sku, quantity - held)
         unheld = line.unheld - (quantity - held)
-        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld))
+        missed = max(0, line.missed - quantity)
+        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, missed=missed))
     draft.set_lines(changed)
     number = order.shipments + 1
     draft.set(shipments=number)
@@ -208,6 +209,7 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
                 line,
                 shipped=line.shipped - quantity,
                 unheld=line.unheld + quantity,
+                missed=line.missed + quantity,
                 refunded_open=refunded.open_pieces(line) + paid_back,
             )
         )
@@ -227,7 +229,8 @@ def _find(draft: Draft, shipment: Shipment) -> None:
         unheld = line.unheld - quantity
         # The refunded pieces are the last to be found.
         refunded_open = max(line.refunded_open - quantity, min(line.refunded_open, unheld))
-        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, refunded_open=refunded_open))
+        shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
+        changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed, refunded_open=refunded_open))
     draft.set_lines(changed)
 
 

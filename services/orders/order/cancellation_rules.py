@@ -66,6 +66,7 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
                 line,
                 cancelled=line.cancelled + quantity,
                 unheld=line.unheld - unheld,
+                missed=max(0, line.missed - quantity),
                 refunded_open=refunded.open_pieces(line) - paid_back,
                 refunded_cancelled=line.refunded_cancelled + paid_back,
                 uncharged=line.uncharged + uncharged,

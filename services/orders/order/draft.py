@@ -18,8 +18,9 @@ Every draft does this:
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
 - It writes the jobs of the mails about the change, if the order gets mails (`mail_jobs.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
-- It gives the coupon back when the order is cancelled or expires.
+- It gives the coupon back when the order expires, or is cancelled without any captured money.
 - It counts the customer's unpaid orders with cash on delivery (`unpaid_cash.py`).
+- It lists a declined card (`declined_cards.py`).
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
@@ -42,6 +43,7 @@ from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.invoices.records import WAITING, causes, issue_job
 from services.orders.order.bodies import order_of, part_body
+from services.orders.order.declined_cards import OPEN, record_decline
 from services.orders.order.mail_jobs import OrderMail, mail_job, mail_jobs
 from services.orders.order.movements import record_movement
 from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_of_order
@@ -240,11 +242,19 @@ class Draft:
         if before is None or before.state is not part.state:
             self.add_event(f"{noun}.{part.state}", **{"attempt" if noun == "payment" else "number": part.number})
         if isinstance(part, Payment):
+            if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in OPEN:
+                self._list_if_declined(part)
             self._follow(part)
         elif isinstance(part, Return):
             self.set(return_status=self.returns[max(self.returns)].state)
             self._index_returns()
         return part
+
+    def _list_if_declined(self, payment: Payment) -> None:
+        """List a card that has just ended without paying. One that was sent and voided may have told something too."""
+        if payment.flow.takes_cards and payment.state not in OPEN and payment.failure != WITHDRAWN:
+            old, new = record_decline(payment)
+            self._writes |= {old.start: old, new.key: new}
 
     def _index_returns(self) -> None:
         """Write or delete each entry of the order in the index of open returns."""
@@ -405,7 +415,9 @@ class Draft:
         if before.is_first_paying and not order.is_first_paying and order.state is OrderState.PENDING_PAYMENT:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         if order.state is not before.state:
-            if order.quote.coupon and order.state in (OrderState.CANCELLED, OrderState.EXPIRED):  # both are final
+            if order.quote.coupon and (  # both states are final
+                order.state is OrderState.EXPIRED or (order.state is OrderState.CANCELLED and not order.captured)
+            ):
                 writes += give_back_coupon(order)
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))

@@ -11,6 +11,7 @@
 | `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
+| `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `unpaid-cash/{user}` | an integer: see `unpaid_cash.py` |
@@ -77,6 +78,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `returning`: pieces in an open return. `returned`: pieces that came back.
     - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost, or because they
       were written off when the whole order was cancelled.
+    - `missed`: pieces whose parcel was lost or came back, and that are neither shipped again nor cancelled yet.
     - `written_off`: pieces that broke or went missing in the shop, and were cancelled. They have left the stock.
     - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
     - `refunded_open`: pieces that were refunded, and then did not arrive. They can only be cancelled. After that they
@@ -101,6 +103,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     written_off: int = 0
     refunded_open: int = 0
     refunded_cancelled: int = 0
+    missed: int = 0
 
     @property
     def open(self) -> int:

@@ -212,7 +212,8 @@ class PaymentEndpoints:
         With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later. Only the
         customer can pay with the customer's store credit.
         """
-        network = await network_number(self._personal, client_address(call.request)) if body.token else 0
+        has_card = bool(body.token) or self._methods.takes_cards(body.provider)
+        network = await network_number(self._personal, client_address(call.request)) if has_card else 0
 
         def pay(draft: Draft) -> Payment:
             body.check_allowed(call.caller)
@@ -225,7 +226,7 @@ class PaymentEndpoints:
         async def change() -> Answer:
             return await self._orders.change(call.command, call.caller, id, pay)
 
-        return await (self._results.with_card(call.caller.user_id, network, change) if body.token else change())
+        return await (self._results.with_card(call.caller.user_id, network, change) if has_card else change())
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
     async def list_payments(self, call: Call, id: Id) -> web.Response:
@@ -274,7 +275,7 @@ class PaymentEndpoints:
         {200: PaymentBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "amount_too_large"),
     )
     async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Answer:
@@ -286,7 +287,7 @@ class PaymentEndpoints:
         {200: PaymentBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state", "amount_not_due"),
     )
     async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
@@ -306,7 +307,7 @@ class PaymentEndpoints:
         {201: RefundBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=(
             "order_state",
             "not_in_order",
@@ -337,7 +338,7 @@ class PaymentEndpoints:
         {200: RefundBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state",),
     )
     async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Answer:

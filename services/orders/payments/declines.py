@@ -6,29 +6,30 @@ while. A guest counts as a customer, by the network address (`order/contacts.py`
 - A card counts from the moment when it is sent. So many cards at once do not get around the limit.
 - A card that pays takes one declined card off the count. So somebody who buys a lot may also mistype more often. That
   can only double the limit: a thief could pay with a good card after each test, and then cancel these orders.
-- Only cards that come as a token count. On a provider's own page, the provider limits the attempts.
+- The shop does not see the cards on a provider's own page. So each page counts as one card, which is declined if the
+  page ends without a payment. The provider limits the attempts on one page.
 
-Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). So the limit
-costs the store nothing. A process that starts knows no earlier declines.
+Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). The
+declines are also in the store (`order/declined_cards.py`), and a process reads them when its watch begins. So a sale
+without a decline costs the store nothing. Cards that reach several processes in the same moment may pass before these
+hear of each other. The sender then waits so much longer.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
-from services.contracts.orders import PaymentFlow
-from services.contracts.states import AT_THE_PROVIDER, PaymentState
-from services.orders.order.draft import WITHDRAWN
+from services.orders.order.declined_cards import COUNTED_MS, OPEN, sender_of
 from services.orders.order.records import Payment
 from services.shared.problems import Problem
 from services.shared.web.limits import Limit
 
+DECLINED_CARDS: Final = 10  # of a customer in an hour, unless the operator sets another limit
 _CUSTOMERS_AT_AN_ADDRESS: Final = 5  # who pay in the same hour, and have all their cards declined
-_HOUR_S: Final = 3600.0
+_HOUR_S: Final = COUNTED_MS / 1000
 _OPEN_MAX: Final = 100_000  # payments without a result, some 20 MB. Past this, further ones are not counted
-_OPEN: Final = frozenset({*AT_THE_PROVIDER, PaymentState.CREATED, PaymentState.REQUIRES_ACTION})
 
 
 class Declines:
@@ -59,20 +60,33 @@ class Declines:
 
     def learn(self, key: bytes, payment: Payment) -> None:
         """Take note of a payment that has changed."""
-        if payment.flow is not PaymentFlow.TOKEN:
+        if not payment.flow.takes_cards:
             return
-        if payment.state in _OPEN:
+        if payment.state in OPEN:
             if key not in self._open and len(self._open) < _OPEN_MAX:
                 senders = self._open[key] = _senders(payment.user_id, payment.network)
                 self._count(senders, 1)
             return
         senders = self._open.pop(key, ())
         self._count(senders, -1)
-        for who in senders:
-            if payment.authorised and not payment.is_unwanted:
+        if payment.authorised and not payment.is_unwanted:
+            for who in senders:
                 self._forgive(who)
-            elif payment.failure != WITHDRAWN:  # a card that was sent and then voided may have told something as well
-                self._limit(who).add(who, 1)
+
+    def declined(self, key: bytes) -> None:
+        """Count a new entry of the store's list."""
+        for who in _senders(*sender_of(key)):
+            self._limit(who).add(who, 1)
+
+    def recall(self, keys: Iterable[bytes]) -> None:
+        """Count anew, from the entries of the last hour. They count as if they were new, so a restart never gives a
+        thief more cards. But they count only up to the limit: the cards that paid in this hour are not known."""
+        self._of_customer.clear()
+        self._of_network.clear()
+        for key in keys:
+            for who in _senders(*sender_of(key)):
+                if not self._limit(who).wait_s(who):
+                    self._limit(who).add(who, 1)
 
     def forget_open(self) -> None:
         """Forget the payments without a result. Call it when the watch has ended: their results may be missed."""

@@ -255,6 +255,9 @@ def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
             raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
         if bool(one.quantity) == bool(one.amount):
             raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
+        if one.quantity and line.missed:
+            detail = f"Pieces of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
+            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
         if one.quantity > (most := line.shipped - refunded.pieces(line)):
             detail = f"{one.sku}: the number of shipped pieces that can be refunded is {most}. Cancel unshipped ones"
             raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")

@@ -6,6 +6,8 @@ are refunded. If the lamp comes back, 70 are refunded.
 - A refund names lines, or shipping, or neither. No line, and no shipping, is refunded beyond its price.
 - An amount for a line counts for those of its pieces that are cancelled or come back first.
 - A refund of pieces counts first for those that were on their way, and then do not arrive.
+- While pieces that did not arrive wait for a decision, no piece of their line is refunded. Such a refund could mean a
+  lost piece, and its cancellation would pay for it again.
 - A refund of the shop that names nothing is goodwill. It counts for no goods.
 - Nobody knows what a chargeback or a refund at the provider was for. It counts for any goods that go first.
 - Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.

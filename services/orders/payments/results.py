@@ -17,9 +17,11 @@ import structlog
 from aiohttp import web
 
 import kvstore
-from services.orders.order.records import PAYMENTS, Payment, decode_payment
+from services.orders.order.declined_cards import DECLINED, WATCHED, declined_since
+from services.orders.order.records import Payment, decode_payment
 from services.orders.payments.declines import Declines
 from services.shared.store.idempotency import Answer
+from services.shared.store.ids import now_ms
 from services.shared.store.records import revision_of
 from services.shared.web.connections import connections_max
 from services.shared.web.in_flight import STATE
@@ -32,6 +34,8 @@ WAITING_EACH_MAX: Final = 10  # of one user, per process: a few windows on two d
 # A result may pass in the watch before the request that wrote its payment has got the store's answer. So the newest
 # records are kept, some 2 MB. If a result is not among them any more, its request waits until its time is over.
 _RECENT_MAX: Final = 4096
+# The newest declined cards that are read when the watch begins, some 20 MB. The first card waits for this read.
+_RECALLED_MAX: Final = 100_000
 
 log = structlog.get_logger("services.orders")
 
@@ -76,7 +80,7 @@ class PaymentResults:
         await self._has_begun.wait()
 
     async def with_card(self, user_id: int, network: int, command: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Carry out a command that sends a card. Raises `Problem` `too_many_declines` (`declines.py`)."""
+        """Carry out a command that sends a card, or opens a page for one. Raises `Problem` `too_many_declines`."""
         if self._declines is None:
             return await command()
         await self.begin()
@@ -154,9 +158,14 @@ class PaymentResults:
 
     async def _watch(self) -> None:
         try:
-            async with self._store.watch(prefix=PAYMENTS, deletes=False) as changes:
+            async with self._store.watch(prefix=WATCHED, deletes=False) as changes:
+                recalled = 0 if self._declines is None else await self._recall(self._declines)
                 self._has_begun.set()
                 async for change in changes:
+                    if change.key.startswith(DECLINED):
+                        if self._declines is not None and revision_of(change.record) > recalled:
+                            self._declines.declined(change.key)
+                        continue
                     self._recent[change.key] = change.record
                     if len(self._recent) > _RECENT_MAX:
                         self._recent.popitem(last=False)
@@ -167,6 +176,17 @@ class PaymentResults:
                         waiter.woken.set()
         except kvstore.KvError as error:
             log.warning("the watch of payments has ended", code=error.code)
+
+    async def _recall(self, declines: Declines) -> int:
+        """Count the declined cards that the store has. Return the revision of the newest one."""
+        found: list[kvstore.Record] = []
+        start, end = declined_since(now_ms()), kvstore.prefix_end(DECLINED)
+        async for record in self._store.scan(start, end, keys_only=True, reverse=True):
+            found.append(record)
+            if len(found) == _RECALLED_MAX:
+                break
+        declines.recall(record.key for record in found)
+        return max(map(revision_of, found), default=0)
 
     @staticmethod
     def _learn(declines: Declines, record: kvstore.Record) -> None:

@@ -44,7 +44,7 @@ from services.shared.store.leases import forget_lost
 from services.shared.web.answers import NOTES, command_response
 from services.shared.web.bodies import BodyReader, RequestBody, field_error
 from services.shared.web.client_addresses import client_address, counted_client, origin_of
-from services.shared.web.etags import check_match
+from services.shared.web.etags import check_match, require_match
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, Tokens
 from services.shared.web.uploads import Upload, UploadReader
@@ -353,8 +353,8 @@ class Api:
                     arguments["body"] = await uploads.read(request)
                 elif request.can_read_body and not declared.signed:
                     raise Problem("malformed_request", "This request takes no body; send it without one")
-            if needs_match and "If-Match" not in request.headers:
-                raise Problem("precondition_required", "Send If-Match with the ETag of what you read")
+            if needs_match:
+                require_match(request)
             if adds and call._caller is not None:
                 call.count_change(call._caller.user_id, call._caller.role)
             while True:

@@ -46,6 +46,13 @@ def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.R
     return web.Response(body=body, content_type="application/json", headers=headers)
 
 
+def require_match(request: web.Request) -> None:
+    """Raise `Problem` `precondition_required` if a write has no `If-Match`. It may be sent again with the same key."""
+    if "If-Match" not in request.headers:
+        detail = "Send If-Match with the ETag of what you read. For a command on an order, that is the order's ETag"
+        raise Problem("precondition_required", detail, is_kept=False)
+
+
 def check_match(request: web.Request, revision: int, also: str = "") -> None:
     """Check the conditions of a write against the record's `revision`; 0 means that there is no record. `also` is a
     second ETag of the record as it is now.

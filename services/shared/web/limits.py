@@ -84,6 +84,10 @@ class Limit:
         now = self._clock_s()
         self._keep(client, max(self._spread_until.pop(client, now), now) + cost * self._each_s)
 
+    def clear(self) -> None:
+        """Give all clients the whole quota."""
+        self._spread_until.clear()
+
     def _keep(self, client: object, until: float) -> None:
         if len(self._spread_until) >= _CLIENTS_MAX:
             self._spread_until.popitem(last=False)

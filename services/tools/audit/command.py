@@ -29,7 +29,9 @@ _CELL_CHARS: Final = 90  # longer texts in a column are wrapped
 _WIDTH_UNBOUNDED: Final = 100_000  # if the output is not a terminal, no text is cut
 
 
-async def run_audit(endpoints: str, users_endpoints: str, providers: Sequence[OpenProvider], *, as_json: bool) -> int:
+async def run_audit(
+    endpoints: str, users_endpoints: str, providers: Sequence[OpenProvider], *, as_json: bool, declined_cards: int
+) -> int:
     """Run the auditor, and print its report. `users_endpoints` is empty if both services have one store. Returns the
     exit code: 0 no violation, 1 violations, 2 the audit failed."""
     try:
@@ -49,6 +51,7 @@ async def run_audit(endpoints: str, users_endpoints: str, providers: Sequence[Op
                     books,
                     lambda done, expected: bar.update(shown, completed=done, total=expected or None),
                     store_of_users=store_of_users,
+                    declined_cards=declined_cards,
                 )
     except (kvstore.KvError, CannotAudit, ProviderUnknown, ValueError) as error:
         click.echo(f"Cannot audit: {error}", err=True)

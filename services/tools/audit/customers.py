@@ -12,11 +12,12 @@ from services.tools.audit.findings import Difference, Findings, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import View
 
-# Six times the usual limit of the order service. That allows for a burst and the hour after it, and for restarts.
-DECLINES_MAX: Final = 60
+# The limit allows a burst and the hour after it, and cards that pay can double both. The rest is for cards that reach
+# several processes at once.
+_TIMES_THE_LIMIT: Final = 6
 CARD_TESTING: Final = declare(
     "card_testing",
-    f"In one hour, no customer has over {DECLINES_MAX} more cards declined than accepted. Guests count by address.",
+    f"In one hour, no customer has over {_TIMES_THE_LIMIT} times `--declined-cards` declines. Guests count by address.",
 )
 CASH_COUNT: Final = declare(
     "unpaid_cash", "Each account has the right count of its unpaid orders with cash on delivery."
@@ -60,21 +61,21 @@ class UnpaidCash:
 
 
 class CardTests:
-    """Counts the declined cards of each customer, by the hours of the clock. A card that pays takes one off."""
+    """Counts the declined cards of each customer, by the hours of the clock. `limit` is that of the order service, or 0
+    for none."""
 
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Findings, limit: int) -> None:
+        self._most = _TIMES_THE_LIMIT * limit
         self._findings = findings
         self._declined: Counter[tuple[int, int]] = Counter()
 
     def add(self, case: Case) -> None:
         for payment in case.payments:
-            if payment.flow != "token":
+            if payment.flow not in ("token", "redirect") or not self._most:
                 continue
             who = (case.order.user_id, payment.created_ms // _HOUR_MS)
-            if payment.authorised and self._declined[who]:
-                self._declined[who] -= 1
-            elif payment.state == "failed" and payment.failure != "withdrawn":
+            if payment.state == "failed" and payment.failure != "withdrawn":
                 self._declined[who] += 1
-                if self._declined[who] > DECLINES_MAX:
+                if self._declined[who] > self._most:
                     found = f"{self._declined[who]} of user {case.order.user_id}"
-                    self._findings.add(CARD_TESTING, case.key, f"at most {DECLINES_MAX} declined cards", found)
+                    self._findings.add(CARD_TESTING, case.key, f"at most {self._most} declined cards", found)

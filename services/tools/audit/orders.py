@@ -60,13 +60,13 @@ class OrderPass:
     """One run over all orders of a view. `counts` is the number of records of each kind. For each provider in
     `with_books`, `charged` and `refunded` name the payments and refunds that must be on its books."""
 
-    def __init__(self, view: View, jobs: DurableJobs, with_books: Iterable[str]) -> None:
+    def __init__(self, view: View, jobs: DurableJobs, with_books: Iterable[str], declined_cards: int) -> None:
         self._view = view
         self._jobs = jobs
         self.promised = Promised()
         self.coupon_uses = CouponUses()
         self.unpaid_cash = UnpaidCash()
-        self._card_tests = CardTests(view.findings)
+        self._card_tests = CardTests(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
         self.charged: dict[str, set[str]] = {name: set() for name in with_books}
@@ -148,7 +148,7 @@ class OrderPass:
 
     def _count(self, case: Case) -> None:
         self.promised.add(case)
-        self.coupon_uses.add(case.order)
+        self.coupon_uses.add(case)
         self.unpaid_cash.add(case)
         self._card_tests.add(case)
         counts = self.counts

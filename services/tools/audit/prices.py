@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
 
-from services.orders.order.records import Order
 from services.orders.prices.records import decode_coupon, decode_tables
 from services.tools.audit.findings import Difference, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
@@ -22,8 +22,8 @@ COUPONS: Final = b"orders/prices/coupon/"
 USES: Final = b"orders/coupon-uses/"
 COUPON_USES: Final = declare(
     "coupon_uses",
-    """The uses of a coupon, in all and of each customer, are the orders that have it and were not cancelled and have
-    not expired. The coupon of an order exists.""",
+    """The uses of a coupon, in all and of each customer, are the orders that have it and have not ended unpaid.
+    The coupon of an order exists.""",
 )
 COUPON_LIMIT: Final = declare("coupon_limit", "No coupon has more orders than it allows, in all or of one customer.")
 _WHOLE: Final = 100_000  # 100 %, as a tax rate
@@ -92,14 +92,21 @@ class CouponUses:
         self.counts: Counter[str] = Counter()
         self.limits: Counter[str] = Counter()
 
-    def add(self, order: Order) -> None:
+    def add(self, case: Case) -> None:
+        order = case.order
         if code := order.quote.coupon:
-            holds = order.state not in ("cancelled", "expired")
+            holds = order.state != "expired" and (order.state != "cancelled" or _was_paid(case))
             self.counts[code] += holds
             if order.coupon_limit and holds:
                 name = f"{code}/{order.user_id}"
                 self.counts[name] += 1
                 self.limits[name] = max(self.limits[name], order.coupon_limit)
+
+
+def _was_paid(case: Case) -> bool:
+    """Return whether money was captured before the order was cancelled. Money may also arrive after that."""
+    before = takewhile(lambda event: event.type != "order.cancelled", case.events)
+    return any(event.type in ("payment.captured", "payment.partially_captured") for event in before)
 
 
 async def check_coupons(view: View, uses: CouponUses) -> int:

@@ -75,3 +75,35 @@ def refunded_shipped(case: Case) -> Iterator[Difference]:
         elif event.type == "shipment.shipped" and number in shipments:
             for sku in sorted(refunded.intersection(one.sku for one in shipments[number].lines)):
                 yield Difference(case.part("shipment", number), f"no {sku}, whose price was refunded", "it is shipped")
+
+
+@ORDER_CHECKS("refunded_missed")
+def refunded_missed(case: Case) -> Iterator[Difference]:
+    """While pieces that did not arrive are neither shipped again nor cancelled, staff refund no piece of their line,
+    except with all the money. Otherwise a lost piece could be refunded twice."""
+    refunds = {one.number: one for one in case.refunds}
+    shipments = {one.number: one for one in case.shipments}
+    missed: Counter[str] = Counter()  # `-=` stops at 0
+    lost: set[int] = set()
+    given = 0
+    for event in case.events:
+        number = event.data.get("number", 0)
+        if event.type in ("order.lines_lost", "order.lines_cancelled"):
+            named = Counter({one["sku"]: one["quantity"] for one in event.data.get("lines", ())})
+            missed = missed + named if event.type == "order.lines_lost" else missed - named
+        elif event.type.startswith("shipment.") and (parcel := shipments.get(number)):
+            goods = Counter({one.sku: one.quantity for one in parcel.goods})
+            if event.type == "shipment.shipped":
+                missed -= Counter({one.sku: one.quantity for one in parcel.lines})
+            elif event.type == "shipment.delivered":
+                missed -= goods if number in lost else Counter()
+            elif number not in lost:
+                lost.add(number)
+                missed += goods
+        elif event.type.startswith("refund.") and (refund := refunds.pop(number, None)):
+            given += refund.amount
+            if given < case.order.captured and not refund.return_number:
+                for line in refund.lines:
+                    if line.quantity and not line.is_cancelled and missed[line.sku]:
+                        expected = f"no piece of {line.sku}, of which {missed[line.sku]} did not arrive"
+                        yield Difference(case.part("refund", number), expected, line.quantity)

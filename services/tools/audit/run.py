@@ -17,6 +17,7 @@ import kvstore
 from services.orders.invoices.records import DOCUMENTS, SUMMARIES, WAITING
 from services.orders.order.movements import MOVEMENTS
 from services.orders.order.records import ADDRESSES, NOTES
+from services.orders.payments.declines import DECLINED_CARDS
 from services.orders.payments.provider import Books
 from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
@@ -72,14 +73,20 @@ async def audit(
     progress: Progress | None = None,
     *,
     store_of_users: kvstore.Client | None = None,
+    declined_cards: int = DECLINED_CARDS,
 ) -> Report:
     """Check the records of both services and, if `books` are given, the books of providers. `store_of_users` is only
-    needed if the user service has its own. Raises `CannotAudit`, `ProviderUnknown` and `KvError`."""
+    needed if the user service has its own. `declined_cards` is the limit that the order service has.
+    Raises `CannotAudit`, `ProviderUnknown` and `KvError`."""
     begun_s = time.monotonic()
     for number in range(1, RUNS_MAX + 1):
         try:
             report = await _run(
-                store, store_of_users or store, books if isinstance(books, Sequence) else [books], progress
+                store,
+                store_of_users or store,
+                books if isinstance(books, Sequence) else [books],
+                progress,
+                declined_cards,
             )
         except kvstore.Refused as refusal:
             if refusal.code != "revision_compacted":
@@ -93,7 +100,11 @@ async def audit(
 
 
 async def _run(
-    store: kvstore.Client, store_of_users: kvstore.Client, books: Sequence[Books], progress: Progress | None
+    store: kvstore.Client,
+    store_of_users: kvstore.Client,
+    books: Sequence[Books],
+    progress: Progress | None,
+    declined_cards: int,
 ) -> Report:
     findings = Findings()
     sent = await acknowledged(store_of_users)  # `between_services.py` explains the order of these three reads
@@ -106,7 +117,9 @@ async def _run(
     jobs = await missing_jobs.read_jobs(view)
     await missing_jobs.check_rounds(view, jobs)
     all_books = [*books, CreditBooks(View(store_of_users, 0, findings))]
-    over_orders = OrderPass(view, jobs, [name for one in all_books for name in one.method.names_on_books])
+    over_orders = OrderPass(
+        view, jobs, [name for one in all_books for name in one.method.names_on_books], declined_cards
+    )
     await over_orders.run()
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
     checked["notes"] = await check_notes(view, jobs)

@@ -139,7 +139,9 @@ class OrderLife:
         return await post(self._customer, f"/v1/orders/{self._id}/{path}", body)
 
     async def _by_staff(self, path: str, body: dict[str, Any] | None = None) -> Any:
-        return await post(self._staff, f"/v1/orders/{self._id}/{path}", body)
+        order = f"/v1/orders/{self._id}"
+        seen = (await self._staff.ask("GET", f"{order}/overview")).body["version"]
+        return (await self._staff.do(f"{order}/{path}", key=uuid.uuid4().hex, body=body, seen=seen)).body
 
 
 async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:

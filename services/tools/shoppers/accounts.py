@@ -140,11 +140,11 @@ class Account:
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
 
     async def do(
-        self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = ""
+        self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = "*"
     ) -> Answer:
         """Send a command with POST. The service carries it out once, even if it has to be sent again. `seen` is the
-        version of the order that the command is for."""
-        headers = {"If-Match": seen} if seen else {}
+        version of the order that the command is for, or `*` for any."""
+        headers = {"If-Match": seen}
         return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
 
     async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:

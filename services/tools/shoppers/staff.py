@@ -368,7 +368,7 @@ class Staff:
         return part
 
     async def _do(
-        self, template: str, *parts: object, body: Any = None, allowed: tuple[str, ...] = _OVERTAKEN, seen: str = ""
+        self, template: str, *parts: object, body: Any = None, allowed: tuple[str, ...] = _OVERTAKEN, seen: str = "*"
     ) -> Any:
         key = f"{self._chance.getrandbits(128):032x}"
         return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed, seen=seen)).body

@@ -184,6 +184,22 @@ async def shipped_after_its_refund(it: Damaged) -> str:
     return shipment
 
 
+@damage("refunded_missed")
+async def a_lost_piece_is_refunded_and_can_still_be_cancelled(it: Damaged) -> str:
+    refund = it.part("refund", "lost parcel")
+    lines = [{"sku": "cup", "quantity": 1, "amount": 1}]
+    other = await it.read(it.part("refund", "returned"))
+    await it.put(
+        refund, other | {"order_id": it.orders["lost parcel"], "amount": 1, "return_number": 0, "lines": lines}
+    )
+    await it.set(
+        (await it.keys(f"orders/order-event/{it.orders['lost parcel']}/"))[-1],
+        type="refund.pending",
+        data={"number": 1},
+    )
+    return refund
+
+
 @damage("order_authorised")
 async def another_sum_of_authorisations(it: Damaged) -> str:
     return await it.set(it.order("in parts"), authorised=7999)
@@ -358,9 +374,11 @@ async def a_guest_has_a_coupon_for_customers(it: Damaged) -> str:
 @damage("card_testing")
 async def one_customer_has_tried_a_hundred_cards(it: Damaged) -> str:
     paid = await it.read(it.part("payment", "returned"))
-    for attempt in range(2, 102):
-        declined = {**paid, "attempt": attempt, "state": "failed", "authorised": 0, "failure": "stolen_card"}
-        await it.put(it.part("payment", "returned", attempt), declined)
+    declined = {**paid, "state": "failed", "authorised": 0, "failure": "stolen_card"}
+    for attempt in range(2, 202):  # with a good card after each
+        await it.put(
+            it.part("payment", "returned", attempt), {**(paid if attempt % 2 else declined), "attempt": attempt}
+        )
     return it.order("returned")
 
 

@@ -72,8 +72,9 @@ class Person:
         return {"Authorization": f"Bearer {self.token}"}
 
     def once(self, key: str | None = None) -> dict[str, str]:
-        """Return headers with an Idempotency-Key, which is new unless one is given."""
-        return {**self.headers, "Idempotency-Key": key or uuid.uuid4().hex}
+        """Return headers with an Idempotency-Key, which is new unless one is given. A command with them counts for any
+        version of an order."""
+        return {**self.headers, "Idempotency-Key": key or uuid.uuid4().hex, "If-Match": "*"}
 
 
 class Clock:

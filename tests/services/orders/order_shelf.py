@@ -32,6 +32,9 @@ class Shelf:
                     new: bytes | None = value
                 case kvstore.Delete(start=key, end=None):
                     new = None
+                case kvstore.Delete(start=start, end=bytes(end)):
+                    written |= dict.fromkeys(key for key in self.records if start <= key < end)
+                    continue
                 case kvstore.Add(key=key, delta=delta, min=least):
                     number = self.number(key) + delta
                     assert least is None or number >= least, f"{key.decode()} would be {number}"

@@ -42,6 +42,27 @@ async def test_a_command_is_refused_if_the_order_has_changed_since_staff_saw_it(
     assert (await send("shipments", parcel, await look())).status == 201
 
 
+async def test_staff_move_no_goods_and_no_money_without_saying_what_they_saw(paid: PaidShop) -> None:
+    path, why = await _paid(paid, 2), {"reason": "why"}
+    blind = paid.staff.headers | {"Idempotency-Key": "blind"}
+    for what, body in {
+        "shipments": {"lines": CUP, "carrier": "Post", "tracking": "P"},
+        "shipments/1/lose": why,
+        "shipments/1/take-back": why,
+        "returns/1/receive": {"note": "fine"},
+        "payments/1/capture": {},
+        "payments/1/mark-paid": {"amount": 1, "reference": "7"},
+        "refunds": why,
+        "refunds/1/settle-outside": {"note": "sent"},
+        "cancel-lines": {"lines": CUP, **why},
+        "cancel": why,
+    }.items():
+        answer = await paid.shop.orders.post(f"{path}/{what}", json=body, headers=blind)
+        await problem(answer, 428, "precondition_required")
+    own = paid.buyer.headers | {"Idempotency-Key": "own"}
+    assert (await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own)).status == 200
+
+
 async def test_cancelled_pieces_that_are_broken_are_not_sold_again(paid: PaidShop) -> None:
     path = await _paid(paid, 5)
     on_hand, _, _ = await paid.stock_of("cup")

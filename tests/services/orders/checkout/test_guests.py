@@ -8,11 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aiohttp import ClientResponse
+from aiohttp import ClientResponse, web
 
 import kvstore
 from services.orders.order import contacts
 from services.orders.order.records import address_key
+from services.orders.payments.declines import Declines
+from services.orders.payments.results import PaymentResults
+from services.shared.problems import Problem
 from services.tools.audit.run import audit
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import Person, problem
@@ -114,4 +117,10 @@ async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidS
         return (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).status
 
     assert [await with_account(paid.buyer, f"198.51.100.{number}") for number in range(3)] == [201, 201, 429]
+    restarted = PaymentResults(paid.shop.store, Declines(2))
+    try:
+        with pytest.raises(Problem, match="Wait"):
+            await restarted.with_card(paid.buyer.id, 0, pytest.fail)
+    finally:
+        await restarted.close(web.Application())
     assert [await with_account(await paid.shop.customer(), HOME) for _ in range(9)] == [201] * 8 + [429]

@@ -9,11 +9,18 @@ from msgspec.structs import replace
 
 from services.contracts.orders import CaptureMode
 from services.contracts.states import PaymentState
+from services.orders.order.declined_cards import record_decline
 from services.orders.order.records import Payment
 from services.orders.payments.declines import Declines
 from services.shared.problems import Problem
 
 SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")
+
+
+def _end(declines: Declines, key: bytes, result: Payment) -> None:
+    declines.learn(key, result)
+    if not result.authorised:
+        declines.declined(record_decline(result)[1].key)
 
 
 def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_off() -> None:
@@ -22,7 +29,7 @@ def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_
 
     def ends(key: bytes, **result: Any) -> None:
         declines.learn(key, SENT)
-        declines.learn(key, replace(SENT, **result))
+        _end(declines, key, replace(SENT, **result))
 
     def is_refused() -> None:
         with pytest.raises(Problem) as refused:
@@ -61,5 +68,5 @@ def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
                 declines.enter(7, 0)
                 declines.learn(b"%d" % tested, SENT)
                 declines.leave(7, 0)
-                declines.learn(b"%d" % tested, result)
+                _end(declines, b"%d" % tested, result)
     assert tested + 1 == 20

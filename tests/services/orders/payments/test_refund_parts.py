@@ -176,6 +176,22 @@ def test_a_refunded_piece_that_is_lost_and_cancelled_is_refunded_once() -> None:
         assert rules.order.refunded == 2000
 
 
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "came back"])
+def test_a_piece_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: bool) -> None:
+    with sold([Item(1000, 2, 0)]) as rules:
+        rules.ship("cup", 1)
+        rules.ship("cup", 1)
+        if is_lost:
+            lose(rules, 2, 1)
+        else:
+            assert rules.command(lambda draft: fulfilment_rules.take_back(draft, 2, (LineItem("cup", 1),), ""))
+        rules.refund_line("cup", 1)
+        rules.cancel_line("cup", 1)
+        assert rules.order.refunded == 1000
+        rules.refund_line("cup", 1)  # now it can only mean the other piece
+        assert rules.order.refunded == 2000
+
+
 def test_a_refunded_piece_of_a_lost_parcel_is_not_shipped_again() -> None:
     with sold([Item(1000, 3, 0)]) as rules:
         rules.ship("cup", 3)
