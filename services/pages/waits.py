@@ -31,9 +31,12 @@ def _to_ship(order: OrderBody) -> int:
     return pieces if order.state is OrderState.CONFIRMED else 0
 
 
+def _owed(order: OrderBody) -> int:
+    return price_without(order.total, [(line, line.cancelled) for line in order.lines])
+
+
 def _waits_for_capture(order: OrderBody) -> bool:
-    owed = price_without(order.total, [(line, line.cancelled) for line in order.lines])
-    return order.state is OrderState.CONFIRMED and order.captured < owed and not _waits_for_cash(order)
+    return order.state is OrderState.CONFIRMED and order.captured < _owed(order) and not _waits_for_cash(order)
 
 
 def _waits_for_cash(order: OrderBody) -> bool:
@@ -91,9 +94,10 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         count: dict[str, object] = {"count": to_ship}
         yield "shop", N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
     elif to_ship:
-        yield "shop", N_("Pieces to pack and ship: %(count)s."), {"count": to_ship}
-    if _waits_for_cash(order) and not to_ship:
-        yield "carrier", N_("The carrier collects the money on delivery, and hands it to the shop."), {}
+        yield "shop", N_("The goods have to be packed and shipped."), {}
+    if _waits_for_cash(order):  # staff need the amount before they ship, and the customer before the parcel comes
+        cash: dict[str, object] = {"amount": reader.money(_owed(order), order.currency)}
+        yield "carrier", N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash
     for shipment in view.shipments:
         if shipment.state is ShipmentState.SHIPPED:
             values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}

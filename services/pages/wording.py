@@ -6,6 +6,7 @@ missing here, the page shows the code, or the service's own English sentence.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from services.pages.backend import Refusal
@@ -28,7 +29,7 @@ STATES: Final = {
     "created": (N_("Started"), "info"),
     "authorising": (N_("At the provider"), "info"),
     "unknown": (N_("No answer yet"), "warn"),
-    "requires_action": (N_("Needs confirmation"), "warn"),
+    "requires_action": (N_("Not paid yet"), "warn"),
     "authorised": (N_("Authorised"), "info"),
     "due_on_delivery": (N_("To be paid on delivery"), "info"),
     "capturing": (N_("Being captured"), "info"),
@@ -299,6 +300,11 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
 def is_refused(refusal: Refusal | None, name: str) -> bool:
     """Return whether a refusal names this field."""
     return refusal is not None and any(field_of(error) == name for error in refusal.errors)
+
+
+def is_told_by_field(refusal: Refusal, names: Container[str]) -> bool:
+    """Return whether one of the fields with these names gets the whole message of a refusal."""
+    return refusal.code in _OF_FIELDS and any(field_of(error) in names for error in refusal.errors)
 
 
 def field_of(error: FieldError) -> str:

@@ -9,9 +9,10 @@ from typing import Final
 from services.contracts.addresses import COUNTRIES
 from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX, ProductBody
-from services.contracts.orders import LINES_MAX, LineItem
+from services.contracts.orders import LINES_MAX, LineItem, OrderBody
 from services.contracts.price_tables import ONE_CODE, CountriesBody
 from services.pages.backend import Refusal, wrong_field
+from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.shop.paying import unpaid_order
@@ -102,6 +103,17 @@ async def add(visit: Visit) -> str:
         raise wrong_field("quantity", "invalid_value")
     await _set_lines(visit, cart, {product.sku: _held(cart or quote).get(product.sku, 0) + more})
     visit.say(N_("The product is in your cart."))
+    return "/cart"
+
+
+async def refill(visit: Visit) -> str:
+    """Put the goods of this page's order into the cart. If it has a product already, the larger quantity counts."""
+    order, cart = await visit.orders.get(order_path(visit), OrderBody), await users_cart(visit)
+    held = _held(cart) if visit.user is not None else visit.memory.guest_cart
+    wanted = {line.sku: max(held.get(line.sku, 0), line.quantity) for line in order.lines}
+    cart = await _set_lines(visit, cart, wanted, skip_refused=True)
+    if cart is not None and not wanted.items() <= _held(cart).items():
+        visit.say(_NOT_ALL_STAYED)
     return "/cart"
 
 

@@ -8,6 +8,7 @@ coupon it was made. If the customer orders with others, it is shown again too: n
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from typing import Final
 
@@ -140,9 +141,8 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         placed = reply.decoded(GuestOrderBody)
         order = placed.order
         visit.keep_order_token(order.id, placed.token)
-    ordered = {line.sku for line in order.lines}  # another tab may have added more to the cart of a guest
-    memory = visit.memory
-    memory.guest_cart = {sku: count for sku, count in memory.guest_cart.items() if sku not in ordered}
+    memory = visit.memory  # another tab may have added more to the cart of a guest
+    memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
     memory.cart_pieces, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
     visit.say(N_("Thank you. Your order is placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:

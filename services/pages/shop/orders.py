@@ -17,6 +17,7 @@ from services.pages.order_view import (
 )
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
+from services.pages.shop.cart import refill
 from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_picture, ways_to_pay
 from services.pages.visit import Visit
 from services.pages.wording import N_
@@ -55,6 +56,7 @@ async def erase_contact(visit: Visit) -> None:
 _ORDER_ACTIONS: Final = {
     "erase": erase_contact,
     "pay": pay,
+    "refill": refill,
     "cancel": cancel_order,
     "address": change_address,
     "return": request_return,

@@ -68,8 +68,8 @@ async def product_list(visit: Visit, template: str, **filters: str | None) -> Vi
         )
         return page, await stock_of(visit, page.data)
 
-    (page, stock), names = await asyncio.gather(found(), categories(visit))
-    return View(template, page=page, stock=stock, categories=names)
+    (page, stock), names, countries = await asyncio.gather(found(), categories(visit), cart.read_countries(visit))
+    return View(template, page=page, stock=stock, categories=names, countries=countries)
 
 
 async def show_products(visit: Visit) -> View:
@@ -80,10 +80,12 @@ async def show_product(visit: Visit) -> View:
     product = await visit.orders.get(f"/v1/products/{visit.part('sku')}", ProductBody)
     if not product.is_active:
         raise Refusal("not_found", 404)
-    available = (await stock_of(visit, [product]))[product.sku].for_sale
+    stock, countries = await asyncio.gather(stock_of(visit, [product]), cart.read_countries(visit))
+    available = stock[product.sku].for_sale
     unpaid = None if available else await unpaid_order(visit)
     has_last_piece = unpaid is not None and any(line.sku == product.sku for line in unpaid.lines)
-    return View("shop/product.html", product=product, available=available, unpaid=unpaid if has_last_piece else None)
+    unpaid = unpaid if has_last_piece else None
+    return View("shop/product.html", product=product, available=available, unpaid=unpaid, countries=countries)
 
 
 async def read_picture(visit: Visit) -> web.Response:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from services.contracts import credit
 from services.contracts.orders import NoteBody, OrderBody, PaymentMethodBody, is_guest
 from services.contracts.states import OrderState
@@ -133,11 +135,16 @@ async def refund(visit: Visit) -> None:
         raise Refusal("refund_unclear")
     body["reason"] = visit.text("reason")
     body["to_credit"] = "to_credit" in visit.form
-    await visit.command(order_path(visit, "/refunds"), body)
+    try:
+        await visit.command(order_path(visit, "/refunds"), body)
+    except Refusal as refusal:  # otherwise the `amount` of a line would mark the field for goodwill
+        fields = {f"/lines/{place}/amount": f"/reduction:{line['sku']}" for place, line in enumerate(lines)}
+        refusal.errors = tuple(replace(one, pointer=fields.get(one.pointer, one.pointer)) for one in refusal.errors)
+        raise
     if body["to_credit"]:
         visit.say(N_("The refund goes to the customer's store credit."))
     else:
-        visit.say(N_("The refund is on its way to the provider."))
+        visit.say(N_("The refund is recorded."))
 
 
 async def ship(visit: Visit) -> None:

@@ -25,7 +25,11 @@ Json = dict[str, Any]
 
 async def show_tables(visit: Visit) -> View:
     reply = await visit.orders.send("GET", TABLES)
-    return View("staff/prices.html", tables=reply.decoded(PriceTables), etag=reply.headers["ETag"])
+    tables = reply.decoded(PriceTables)
+    taxed = {country for row in tables.tax_rates for country in row.countries}
+    shipped = {country for row in tables.shipping_rates for country in row.countries}
+    without_rate = sorted(shipped - taxed - set(tables.export_countries)) if taxed else []
+    return View("staff/prices.html", tables=tables, without_rate=without_rate, etag=reply.headers["ETag"])
 
 
 async def _change(visit: Visit, change: Callable[[Json], None]) -> None:
@@ -61,7 +65,7 @@ async def set_row(table: str, read: Callable[[Visit], Json] | None, visit: Visit
 
 
 def _tax_rate(visit: Visit) -> Json:
-    if not re.fullmatch(r"[0-9]{1,3}([.,][0-9]{1,3})?", percent := visit.text("rate").removesuffix("%").strip()):
+    if not re.fullmatch(r"100|[0-9]{1,2}([.,][0-9]{1,3})?", percent := visit.text("rate").removesuffix("%").strip()):
         raise wrong_field("rate", "invalid_percent")
     return {
         "countries": _countries(visit, "countries"),

@@ -1,5 +1,6 @@
 // Keeps a page up to date. The server sends the whole page again whenever it changes (live.py).
 // Only the differences are applied, so the focus, a click in progress, and typed text all survive.
+// The answer to a form has this script too, also if it is not live: see the last lines.
 
 const RETRY_MS = [500, 1000, 2000, 5000];
 const NOTICE_MS = 8000; // time to read what a form has done. After that, the next change removes the sentence
@@ -77,5 +78,9 @@ function follow() {
 for (const type of ["input", "submit"]) {
   document.addEventListener(type, (event) => event.target.closest("form")?.setAttribute("data-keep", ""));
 }
-document.addEventListener("visibilitychange", follow);
-follow();
+// This page may be the answer to a form. Then Back would lead to the browser's question whether to send it again.
+history.replaceState(null, "", location.href);
+if (document.querySelector(".stream-lost")) {
+  document.addEventListener("visibilitychange", follow);
+  follow();
+}

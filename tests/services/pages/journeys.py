@@ -164,7 +164,7 @@ def open_order(staff: Person, customer: Person) -> None:
 
 
 def ship(staff: Person) -> None:
-    staff.sees("#waits", "Pieces to pack and ship")
+    staff.sees("#waits", "have to be packed and shipped")
     staff.type({"Carrier": "Royal Mail", "Tracking number": "RM 4711 0815 GB"}, staff.unfold("Ship"))
     staff.press("Ship the parcel")
 

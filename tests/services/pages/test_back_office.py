@@ -34,7 +34,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     assert staff.forms() == {"capture", "cancel-lines", "cancel", "address"}
     await staff.submit("address", ADDRESS)
     await staff.submit("capture")
-    await staff.waits_for("Pieces to pack and ship: 5")
+    await staff.waits_for("have to be packed and shipped")
     await staff.submit("cancel-lines", {"reason": "broken"}, 422)
     assert "Choose at least one piece" in staff.text("[role=alert]")
     assert staff.page.select("details[open] #cancel-lines")

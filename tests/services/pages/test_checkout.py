@@ -51,7 +51,12 @@ async def test_after_back_at_the_bank_the_unpaid_order_can_be_paid_in_each_other
     await customer.waits_for("IBAN DE00 1234 Amount €200.00", "#payment")
     await customer.submit("pay", {"way": "cash_on_delivery"})
     await customer.waits_for("Confirmed", "#state")
+    assert "collects €200.00 on delivery" in customer.text("#waits")
+    assert "Paid" not in customer.text("#progress")
     assert "Your cart is empty" in (await customer.open("/cart")).text()
+    await (await customer.open(order)).submit("cancel", {"reason": "I forgot the cups"})
+    await customer.waits_for("Cancelled", "#state")
+    assert (await customer.submit("refill")).fields("update")["pieces:pot"] == "5"
 
 
 async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: Pages) -> None:
@@ -74,11 +79,16 @@ async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: P
     assert (await elsewhere.open(link)).url.path_qs == order
     assert (await elsewhere.open(f"{order}?token=wrong")).status == 404
     assert (await elsewhere.open(f"{order}/from-bank?token=of-the-provider")).url.path_qs == order
-    assert (await (await pages.staff()).open(f"/staff{order}")).text("#customer") == "Customer Guest"
+    staff = await (await pages.staff()).open(f"/staff{order}")
+    assert staff.text("#customer") == "Customer Guest"
+    assert "Ring twice" in (await staff.submit("note", {"text": "Ring twice"})).text("#notes")
+    await staff.submit("refund", {"reduction:cup": "26", "reason": "a scratch"}, 422)
+    assert [one["name"] for one in staff.page.select("[aria-invalid]")] == ["reduction:cup"]
     await (await elsewhere.open(order)).submit("cancel", {"reason": "a mistake"})
     await guest.waits_for("Cancelled", "#state")
     await guest.submit("erase")
     assert "zoe@example.com" not in guest.html
+    assert (await guest.submit("refill")).fields("update")["pieces:cup"] == "2"
 
 
 async def test_a_shop_replaces_the_example_texts(pages: Pages, tmp_path: Path) -> None:

@@ -125,6 +125,19 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_mails(
     assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
 
 
+def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_answer_to_a_form(shop: Running) -> None:
+    guest = Person(shop.window())
+    guest.page.goto("/products/demo-cup")
+    guest.press("Add to cart")
+    journeys.fill_in_checkout(guest, "Test payment page")
+    guest.type({"Email": "max@example.com", "Coupon": "welcome10"})
+    guest.press("Apply")
+    journeys.order(guest)
+    journeys.reach_bank(guest)
+    guest.page.go_back()
+    guest.sees("#waits", "The order is not paid yet")
+
+
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
     page = shop.window()
     for _ in range(SALES_MAX):

@@ -19,8 +19,11 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     await staff.submit("add-tax", {"countries": "de fr"})
     await staff.submit("add-tax", {"rate": "19"}, 422)
     assert "the same start already" in staff.text("#add-tax")
+    assert staff.text("#refusal") == "Please correct the marked field."
     await staff.submit("add-tax", {"starts_at": "2999-01-01T00:00"})
-    await staff.submit("add-shipping", {"price": "9"})
+    await staff.submit("add-shipping", {"countries": "de fi", "price": "9"})
+    assert staff.text("#without-rate").endswith(": Finland")
+    assert "without tax" in (await (await pages.guest()).open("/products/cup")).text("#price-note")
     outdated = (await staff.open("?change=tax-0")).fields("remove-tax-0")
     await (await staff.open("?change=shipping-0")).submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
     assert (await staff.request("POST", staff.url, data=outdated)).status == 412
