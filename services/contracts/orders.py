@@ -334,6 +334,7 @@ class OrderAction(StrEnum):
     SETTLE_OUTSIDE = "settle_outside"
     SHIP = "ship"
     CANCEL_LINES = "cancel_lines"
+    WRITE_OFF = "write_off"
     DELIVER = "deliver"
     LOSE = "lose"
     TAKE_BACK = "take_back"

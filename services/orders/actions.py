@@ -103,6 +103,8 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
         for payment in trials.results(payment_rules.mark_paid, attempt, None, ""):
             yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
+    if trials.allows(cancellation_rules.write_off, ""):
+        yield ActionBody(OrderAction.WRITE_OFF)
     order = trials.found.order
     if trials.allows(payment_rules.refund, 1, ""):
         refunded = trials.refunded

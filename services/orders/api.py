@@ -25,6 +25,7 @@ from services.contracts.orders import (
     OverviewBody,
     StaffOrderBody,
     StatisticsBody,
+    is_guest,
 )
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.actions import overview_of
@@ -88,6 +89,12 @@ class CancelInput(RequestBody, frozen=True):
 
     reason: Text
     written_off: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
+
+
+class WriteOffInput(RequestBody, frozen=True):
+    """Why the cash will not come. The customer sees it."""
+
+    reason: Text
 
 
 class CancelLinesInput(RequestBody, frozen=True):
@@ -311,6 +318,42 @@ class OrderEndpoints:
             cancellation_rules.cancel_lines(draft, line_items(draft, body.lines), body.reason, restocked)
 
         return await self._orders.change(call.command, call.caller, id, cancel)
+
+    @post(
+        "/v1/orders/{id}/write-off",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state",),
+    )
+    async def write_off_order(self, call: Call, id: Id, body: WriteOffInput) -> Answer:
+        """Write off cash on delivery that will never come
+
+        The order is cancelled, and the customer keeps the delivered goods. This cannot be undone.
+        """
+        return await self._orders.change(call.command, call.caller, id, cancellation_rules.write_off, body.reason)
+
+    @post(
+        "/v1/orders/{id}/withdraw-link",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state",),
+    )
+    async def withdraw_link(self, call: Call, id: Id) -> Answer:
+        """Withdraw the link to a guest's order
+
+        All tokens of the order stop working. The mails that are sent from now on have a new link.
+        """
+
+        def withdraw(draft: Draft) -> None:
+            if not is_guest(draft.order.user_id):
+                raise Problem("order_state", "This order belongs to an account, and has no link")
+            draft.set(withdrawn_links=draft.order.withdrawn_links + 1)
+
+        return await self._orders.change(call.command, call.caller, id, withdraw)
 
     @get("/v1/orders/{id}/ship-to", {200: PostalAddress, 304: None}, access=Access.SIGNED_IN)
     async def read_ship_to(self, call: Call, id: Id) -> web.Response:

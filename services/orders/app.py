@@ -53,7 +53,6 @@ from services.shared.mail.writing import Templates
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
 from services.shared.web.app import METRICS, new_app
 from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
@@ -108,7 +107,7 @@ def create_app(
         Idempotency(store, Service.ORDERS),
         limit,
         settings.allowance,
-        partial(verify_guest, personal_data(store, Service.ORDERS)),
+        partial(verify_guest, store),
     )
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
     pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store, declines)

@@ -65,7 +65,7 @@ from services.orders.order.records import (
     decode_order,
     order_key,
 )
-from services.orders.order.unpaid_cash import too_much_cash
+from services.orders.order.unpaid_counts import too_many_unpaid
 from services.orders.payments.api import PaymentInput
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.payment_rules import new_payment
@@ -372,6 +372,7 @@ class OrderPlacement:
             trace=trace,
             quote=priced.quote,
             coupon_limit=terms.offer.coupon.customer_limit if terms.offer else 0,
+            coupon_max=terms.offer.coupon.limit if terms.offer else 0,
             is_invoiced=terms.tables.is_invoicing,
         )
 
@@ -407,7 +408,7 @@ class OrderPlacement:
         def refused(refusal: kvstore.Refused) -> Problem | None:
             if refusal.code != "out_of_range":
                 raise refusal
-            if problem := too_much_cash(success[refusal.operation[0]]):
+            if problem := too_many_unpaid(success[refusal.operation[0]]):
                 return problem
             position, is_second = divmod(refusal.operation[0], 2)
             if position == len(products):

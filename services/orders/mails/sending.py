@@ -10,7 +10,7 @@ neither flood a mailbox, nor keep a link from its owner. Mails about paid orders
 | key, after `orders/mailbox/` | holds |
 |---|---|
 | `{pseudonym}/{day}` | nothing: its version is the number of mails. A lease deletes it |
-| `{pseudonym}/collected/{order}` | the order's `user_id`: its link is still to be sent |
+| `{pseudonym}/collected/{order}` | nothing: the order's link is still to be sent |
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from services.orders.order.contacts import signed_token
 from services.orders.order.draft import full_order
 from services.orders.order.mail_jobs import OrderMail, is_outdated
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import ShipTo, address_key, decode_order, order_key
+from services.orders.order.records import Order, ShipTo, address_key, decode_order, order_key
 from services.shared.mail.mailers import Mailer, NotSent, job_failure
 from services.shared.mail.writing import Templates
-from services.shared.store.ids import now_ms, order_number
+from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import read_keys
+from services.shared.store.records import read_keys, read_values
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 
@@ -91,13 +91,13 @@ class OrderMails:
         if kind in _BEFORE_PAYING and not order.captured and not job.attempt:
             mailbox = await self._personal.pseudonym(f"mailbox {inbox_of(contact.email)}")
             if not await self._count(mailbox, job):
-                collected = kvstore.Put(b"%b%d" % (_collected(mailbox), order_id), b"%d" % order.user_id)
+                collected = kvstore.Put(b"%b%d" % (_collected(mailbox), order_id), b"")
                 return [collected, _links_job(mailbox, (now_ms() // COLLECT_MS + 1) * COLLECT_MS)]
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
         found = found or full_order(order, record.mod_revision, {}, has_address=True)
         if is_outdated(found, kind, job.arguments["number"]):
             return []
-        language, link = contact.language.replace("_", "-"), await self._link(order_id, order.user_id)
+        language, link = contact.language.replace("_", "-"), await self._link(order)
         values = values_of(found, kind, job.arguments["number"], language, link)
         await self._mailer.send(self._templates.write(job.subject, kind, contact.email, language, values))
         return []
@@ -107,15 +107,16 @@ class OrderMails:
         `NotSent`."""
         mailbox = job.arguments["mailbox"]
         page = await self._store.range(prefix=_collected(mailbox), limit=LINKS_MAX)
-        owners = {int(record.key.rpartition(b"/")[2]): int(record.value) for record in page.records}
-        contacts = [await self._contact(one) for one in await read_keys(self._store, map(address_key, owners))]
+        ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]
+        found = await read_values(self._store, map(order_key, ids), decode_order)
+        contacts = [await self._contact(one) for one in await read_keys(self._store, map(address_key, ids))]
         orders = [
-            {"number": order_number(order_id), "link": await self._link(order_id, user_id)}
-            for (order_id, user_id), contact in zip(owners.items(), contacts, strict=True)
+            {"number": order.number, "link": await self._link(order)}
+            for order, contact in zip(found, contacts, strict=True)
             if contact is not None
         ]
         if first := next(filter(None, contacts), None):
-            id_ = f"{job.subject}-{max(record.mod_revision for record in page.records)}-{min(owners)}"
+            id_ = f"{job.subject}-{max(record.mod_revision for record in page.records)}-{min(ids)}"
             to, language = inbox_of(first.email), first.language.replace("_", "-")
             await self._mailer.send(self._templates.write(id_, LINKS, to, language, {"orders": orders}))
         sent = [kvstore.Delete(record.key) for record in page.records]
@@ -126,9 +127,11 @@ class OrderMails:
         contact = None if address is None else await self._personal.decode(ShipTo, address.value)
         return contact if contact is not None and contact.email else None
 
-    async def _link(self, order_id: int, user_id: int) -> str:
-        link = f"{self._templates.shop_url}/orders/{order_id}"
-        return f"{link}?token={await signed_token(self._personal, order_id, user_id)}" if is_guest(user_id) else link
+    async def _link(self, order: Order) -> str:
+        link = f"{self._templates.shop_url}/orders/{order.id}"
+        if not is_guest(order.user_id):
+            return link
+        return f"{link}?token={await signed_token(self._personal, order.id, order.user_id, order.withdrawn_links)}"
 
     async def _count(self, mailbox: str, job: kvstore.Job) -> bool:
         """Count a mail about an unpaid order, and return whether it is within the limit."""

@@ -23,6 +23,22 @@ def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) ->
     is_unpaid = draft.order.is_due_on_delivery
     if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
         raise Problem("order_state", "Part of the order is shipped: cancel the other lines, or return the goods")
+    _end(draft, reason, written_off)
+
+
+def write_off(draft: Draft, reason: str) -> None:
+    """Cancel an order whose cash on delivery will never come. The customer keeps the delivered goods, and the unshipped
+    ones go back on hand. Raises `Problem` `order_state`."""
+    order = draft.order
+    if not order.is_due_on_delivery or all(line.delivered == line.returned for line in order.lines):
+        raise Problem("order_state", "Only delivered goods with unpaid cash on delivery can be written off")
+    if any(line.shipped > line.delivered or line.returning for line in order.lines):
+        raise Problem("order_state", "Goods are still on their way: end the shipments and returns first")
+    draft.set(is_written_off=True)
+    _end(draft, reason, ())
+
+
+def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
     draft.advance(OrderEvent.CANCEL, reason=reason)
     draft.set(cancel_reason=reason)
     changed = []

@@ -6,6 +6,7 @@ A guest has no account. The shop knows two things of a guest:
   address. So all limits for a customer count by this number. Several guests may have the same one. It gives no right.
 - **A token for each order.** It has the id of the order and its `user_id`, signed with a key of the shop. Its holder is
   the customer on the endpoints of this one order. Nothing is stored for it, so a mail can make it again.
+  It also has the order's `withdrawn_links`. So staff can end all tokens that were given out.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 
 import kvstore
 from services.contracts.orders import GUEST_IDS
-from services.orders.order.records import ShipTo, address_key
+from services.orders.order.records import ShipTo, address_key, decode_order, order_key
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
@@ -24,7 +25,7 @@ from services.shared.web.client_addresses import counted_address
 from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
-_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
+_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,9}})-[0-9a-f]{{32}}")
 
 
 async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
@@ -45,20 +46,28 @@ async def guest_number(personal: PersonalData, name: str) -> int:
     return GUEST_IDS[int(await personal.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
 
 
-async def signed_token(personal: PersonalData, order_id: int, user_id: int) -> str:
-    """Return the token of the guest's order with this id and `user_id`. It needs no escaping in a URL."""
+async def signed_token(personal: PersonalData, order_id: int, user_id: int, withdrawn_links: int = 0) -> str:
+    """Return the token of the guest's order with these fields. It needs no escaping in a URL."""
     assert user_id in GUEST_IDS, "a link must not get around the sign-in of an account"
-    start = f"{GUEST_TOKEN_START}{order_id}-{user_id}"
+    start = f"{GUEST_TOKEN_START}{order_id}-{user_id}-{withdrawn_links}"
     return f"{start}-{await personal.pseudonym(f'order link {start}')}"
 
 
-async def verify_guest(personal: PersonalData, token: str) -> tuple[Caller, int]:
+async def verify_guest(store: kvstore.Client, token: str) -> tuple[Caller, int]:
     """Return the guest that a token names, and the id of the order. Raises `Problem`: `invalid_token`,
     `token_expired`."""
     found = _TOKEN.fullmatch(token)
-    order_id, user_id = map(int, found.groups()) if found else (0, 0)
-    if user_id not in GUEST_IDS or not hmac.compare_digest(token, await signed_token(personal, order_id, user_id)):
+    order_id, user_id, withdrawn_links = map(int, found.groups()) if found else (0, 0, 0)
+    personal = personal_data(store, Service.ORDERS)
+    if user_id not in GUEST_IDS or not hmac.compare_digest(
+        token, await signed_token(personal, order_id, user_id, withdrawn_links)
+    ):
         raise token_problem("invalid_token", "This is not the token of an order: check that the link is complete")
+    record = await store.get(order_key(order_id))  # only now, so that a forged token costs the store nothing
+    if record is not None and decode_order(record.value).withdrawn_links > withdrawn_links:
+        raise token_problem(
+            "invalid_token", "The shop has withdrawn this link: use that of a newer mail, or ask the shop"
+        )
     if order_id < first_id(now_ms() - TOKEN_LASTS_MS):
         raise token_problem("token_expired", "The link to this order is too old: ask the shop")
     return Caller(user_id, Role.CUSTOMER), order_id

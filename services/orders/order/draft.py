@@ -19,7 +19,7 @@ Every draft does this:
 - It writes the jobs of the mails about the change, if the order gets mails (`mail_jobs.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
 - It gives the coupon back when the order expires, or is cancelled without any captured money.
-- It counts the customer's unpaid orders with cash on delivery (`unpaid_cash.py`).
+- It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
 - It lists a declined card (`declined_cards.py`).
 - It deletes the delivery address if the user's account is erased and the order is no longer under way.
 
@@ -75,7 +75,7 @@ from services.orders.order.records import (
     part_prefix,
     user_order_key,
 )
-from services.orders.order.unpaid_cash import count_unpaid_cash, has_unpaid_cash
+from services.orders.order.unpaid_counts import BY_HAND, counts_of, recount
 from services.orders.prices.records import give_back_coupon
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
@@ -251,7 +251,7 @@ class Draft:
         return part
 
     def _list_if_declined(self, payment: Payment) -> None:
-        """List a card that has just ended without paying. One that was sent and voided may have told something too."""
+        """List a card that has just ended without paying. A voided card may have told something too."""
         if payment.flow.takes_cards and payment.state not in OPEN and payment.failure != WITHDRAWN:
             old, new = record_decline(payment)
             self._writes |= {old.start: old, new.key: new}
@@ -426,9 +426,9 @@ class Draft:
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
         for payment in self.payments.values():  # a loop, because a call would cost every sale more
-            if payment.flow is PaymentFlow.ON_DELIVERY:
-                change = has_unpaid_cash(self.payments.values()) - has_unpaid_cash(self._before.payments.values())
-                writes += [count_unpaid_cash(order.user_id, change)] if change else []
+            if payment.flow in BY_HAND:
+                counted = counts_of(before, self._before.payments.values())
+                writes += recount(counted, counts_of(order, self.payments.values()))
                 break
         if order.is_mailed:
             writes += mail_jobs(self._before, self)
@@ -495,8 +495,8 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
         writes.append(_first_payment_job(order, len(stored), payment, has_address=bool(ship_to)))
-        if payment.flow is PaymentFlow.ON_DELIVERY:
-            writes.append(count_unpaid_cash(order.user_id, 1))
+        if payment.flow in BY_HAND:
+            writes += recount({}, counts_of(order, (payment,)))
     elif order.state is OrderState.PENDING_PAYMENT:
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if ship_to:

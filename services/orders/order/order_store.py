@@ -26,7 +26,7 @@ from services.orders.catalogue.records import on_hand_key
 from services.orders.order.bodies import order_body, part_body
 from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
 from services.orders.order.records import DECODERS, Order, Part, Payment, decode_order, order_key, part_key
-from services.orders.order.unpaid_cash import too_much_cash
+from services.orders.order.unpaid_counts import too_many_unpaid
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
@@ -181,10 +181,10 @@ def _change_of(found: FullOrder, draft: Draft) -> Change:
 
 def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], order: Order) -> Problem:
     """Return the problem to answer with if the store refused because a product is not on hand, or because of the
-    limit on cash on delivery. Raises `refusal` if it refused for another reason."""
+    limits on unpaid orders. Raises `refusal` if it refused for another reason."""
     if refusal.code == "out_of_range":
         refused = operations[refusal.operation[0]]
-        if problem := too_much_cash(refused):
+        if problem := too_many_unpaid(refused):
             return problem
         for line in order.lines:
             if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):

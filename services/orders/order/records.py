@@ -14,7 +14,7 @@
 | `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
-| `unpaid-cash/{user}` | an integer: see `unpaid_cash.py` |
+| `unpaid/…` | an integer: see `unpaid_counts.py` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
 | `job/…`, `worker/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
 
@@ -128,6 +128,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `user_id`: the account, or the number of a guest (`contacts.py`).
     - `quote`: how `total` came about. It never changes.
     - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
+    - `coupon_max`: the coupon's `limit` at that time, or 0.
+    - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
+    - `withdrawn_links`: how often staff have withdrawn the link of a guest (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
     - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
       change of the refunded money or of the attention codes. The expected answer to a capture or refund does not count.
@@ -179,6 +182,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_mailed: bool = False
     quote: Quote = Quote()
     coupon_limit: int = 0
+    coupon_max: int = 0
+    is_written_off: bool = False
+    withdrawn_links: int = 0
     is_invoiced: bool = False
     documents: int = 0
     changes: int = 0
@@ -250,6 +256,7 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
     - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
     - `network`: the number of the network address from which a card came, or 0 (`declines.py`).
+    - `unpaid_max`: that of its `Method`.
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
     - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
@@ -295,6 +302,7 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     poll_ms: int = 0
     given_twice: int = 0
     network: int = 0
+    unpaid_max: int = 0
 
     @property
     def number(self) -> int:

@@ -125,6 +125,7 @@ def new_payment(
         return_url=return_url.replace("{order_id}", str(order.id)),
         provider=method.name,
         flow=method.flow,
+        unpaid_max=method.unpaid_max,
         has_one_capture=capture is CaptureMode.MANUAL and Ability.SEVERAL_CAPTURES not in method.abilities,
         expires_ms=0
         if method.flow is PaymentFlow.TOKEN
@@ -190,6 +191,8 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
     is_late = (payment.flow.may_arrive_late or is_collected) and payment.state is PaymentState.VOIDED
     if not payment.flow.is_by_hand:
         raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
+    if draft.order.is_written_off:  # late money would be refunded, though the customer has the goods
+        raise Problem("order_state", "This order was written off: book the money outside the shop")
     if not (is_late or payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED)):
         raise Problem("order_state", f"A payment that is {payment.state} cannot be marked as paid")
     if is_late and draft.live_payment is not None:

@@ -98,6 +98,7 @@ async def show_order(visit: Visit) -> View:
         seen=view.version,
         notes=notes,
         customer=customer,
+        has_link=is_guest(order.user_id),
         has_credit=not is_guest(order.user_id) and any(one.provider == credit.PROVIDER for one in methods),
         parked=list(filter(is_ours, parked.data)),
         waiting=list(filter(is_ours, waiting.data)),
@@ -176,6 +177,16 @@ async def cancel_lines(visit: Visit) -> None:
     visit.say(N_("The pieces are cancelled."))
 
 
+async def write_off(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/write-off"), {"reason": visit.text("reason")})
+    visit.say(N_("The cash is written off."))
+
+
+async def withdraw_link(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/withdraw-link"))
+    visit.say(N_("The link no longer works. Later mails have a new one."))
+
+
 async def receive(visit: Visit) -> None:
     # Both numbers begin as those of the whole return. Staff who lower only the first one also mean the second.
     restocked = [
@@ -225,6 +236,8 @@ _ACTIONS: Final[dict[str, Action]] = {
     "take-back": take_back,
     "cancel": cancel_order,
     "cancel-lines": cancel_lines,
+    "write-off": write_off,
+    "withdraw-link": withdraw_link,
     "address": change_address,
     "return": request_return,
     "approve": _with_note("returns", "approve", N_("The return is approved.")),

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.contracts.orders import is_guest
-from services.orders.order.unpaid_cash import UNPAID_CASH, has_unpaid_cash
+from services.orders.order.unpaid_counts import UNPAID, counts_of
 from services.tools.audit.findings import Difference, Findings, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import View
@@ -20,7 +20,7 @@ CARD_TESTING: Final = declare(
     f"In one hour, no customer has over {_TIMES_THE_LIMIT} times `--declined-cards` declines. Guests count by address.",
 )
 CASH_COUNT: Final = declare(
-    "unpaid_cash", "Each account has the right count of its unpaid orders with cash on delivery."
+    "unpaid_cash", "The counts of orders that wait for cash or a transfer are right: by account, by coupon, and in all."
 )
 _HOUR_MS: Final = 3_600_000
 
@@ -42,18 +42,17 @@ def guest_order(case: Case) -> Iterator[Difference]:
 
 
 class UnpaidCash:
-    """Counts the unpaid orders with cash on delivery of each customer."""
+    """Counts the orders that wait for cash on delivery or a transfer."""
 
     def __init__(self) -> None:
         self._counts: Counter[bytes] = Counter()
 
     def add(self, case: Case) -> None:
-        if has_unpaid_cash(case.payments):
-            self._counts[b"%b%d" % (UNPAID_CASH, case.order.user_id)] += 1
+        self._counts.update(counts_of(case.order, case.payments).keys())
 
     async def check(self, view: View) -> None:
         """Compare the counts with those in the store. Call it once, after all orders."""
-        async for record in view.scan(UNPAID_CASH):
+        async for record in view.scan(UNPAID):
             if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
                 view.findings.add(CASH_COUNT, record.key, expected, found)
         for key, expected in self._counts.items():

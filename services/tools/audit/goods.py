@@ -9,7 +9,7 @@ from typing import Final
 from services.contracts.orders import LineItem
 from services.orders.order.records import Shipment
 from services.tools.audit.findings import Difference
-from services.tools.audit.order_case import ORDER_CHECKS, Case, is_returned_unpaid
+from services.tools.audit.order_case import ORDER_CHECKS, Case, is_cancelled_unpaid
 
 # How the stock of goods that are not shipped yet may be counted, by the order's state.
 HELD_AS: Final = {
@@ -63,10 +63,10 @@ def line_bounds(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("line_shipped")
 def line_shipped(case: Case) -> Iterator[Difference]:
     """The shipped quantity of a line is the sum of its shipments, without lost or missing goods. Only confirmed and
-    completed orders have shipments, unless all goods of cash on delivery came back."""
+    completed orders have shipments, unless all goods of cash on delivery came back or were written off."""
     good = [one for one in case.shipments if one.state not in FAILED]
     yield from _compare_lines(case, "shipped", _contents(good))
-    if good and case.order.state not in ("confirmed", "completed") and not is_returned_unpaid(case):
+    if good and case.order.state not in ("confirmed", "completed") and not is_cancelled_unpaid(case):
         yield Difference(case.key, "no shipments", f"{len(good)}, although the order is {case.order.state}")
 
 

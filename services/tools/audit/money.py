@@ -11,7 +11,7 @@ from typing import Final
 
 from services.orders.order.records import Payment, Refund
 from services.tools.audit.findings import Difference
-from services.tools.audit.order_case import ORDER_CHECKS, Case, cancelled_worth, is_returned_unpaid
+from services.tools.audit.order_case import ORDER_CHECKS, Case, cancelled_worth, is_cancelled_unpaid
 
 NOTHING_YET: Final = ("created", "authorising", "unknown", "requires_action", "failed")
 ENDED: Final = ("voided", "failed")
@@ -201,7 +201,7 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
     owed = order.total - sum(map(cancelled_worth, order.lines))
     if order.state in ("confirmed", "completed") and max(order.authorised, order.captured) < owed:
         yield Difference(case.key, f"{owed} authorised", max(order.authorised, order.captured))
-    is_cash = _is_due_on_delivery(case) or is_returned_unpaid(case)
+    is_cash = _is_due_on_delivery(case) or is_cancelled_unpaid(case)
     is_shipped = any(line.shipped for line in order.lines) and not is_cash
     if (order.state == "completed" or is_shipped) and order.captured < owed:
         yield Difference(case.key, f"{owed} captured", order.captured)

@@ -49,11 +49,12 @@ class Case(Struct, frozen=True):
         return b"orders/%b/%d/%06d" % (kind.encode(), self.order.id, number)
 
 
-def is_returned_unpaid(case: Case) -> bool:
-    """Return whether an order with cash on delivery was cancelled after all its shipped goods had come back."""
+def is_cancelled_unpaid(case: Case) -> bool:
+    """Return whether an order with cash on delivery was cancelled after all its shipped goods had come back, or was
+    written off after they had all arrived."""
     order = case.order
     is_cash = any(one.flow == "on_delivery" for one in case.payments)
-    is_back = all(line.returned == line.shipped for line in order.lines)
+    is_back = all(line.shipped == (line.delivered if order.is_written_off else line.returned) for line in order.lines)
     return is_cash and is_back and order.state in ("cancelling", "cancelled")
 
 

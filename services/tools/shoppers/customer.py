@@ -217,6 +217,7 @@ class Customer:
                 "coupon_used_up",
                 *(["coupon_needs_account"] if self._is_guest else []),
                 "unpaid_limit",
+                "payment_method_unavailable",
             )  # some leave many orders unpaid
             path = "/v1/guest-orders" if self._is_guest else "/v1/orders"
             answers = await self._command(path, body=body | self._coupon, allowed=allowed)
@@ -251,7 +252,8 @@ class Customer:
         """Begin to pay the order, and return the attempt. Raises `Left`."""
         body = self._payment(number) | ({"capture": "manual"} if is_manual else {})
         known = note.known()
-        path, allowed = "/v1/orders/{}/payments", ("order_state", "payment_in_progress", "unpaid_limit")
+        path = "/v1/orders/{}/payments"
+        allowed = ("order_state", "payment_in_progress", "unpaid_limit", "payment_method_unavailable")
         by = self._staff if is_manual else self._account
         try:
             payment, *_ = await self._command(path, note.id, body=body, allowed=allowed, by=by)

@@ -248,8 +248,8 @@ async def an_order_that_may_be_shipped_unpaid(it: Damaged) -> str:
 
 @damage("unpaid_cash")
 async def cash_on_delivery_that_is_counted_without_an_order(it: Damaged) -> str:
-    await it.put("orders/unpaid-cash/1", 1)
-    return "orders/unpaid-cash/1"
+    await it.put("orders/unpaid/cash/1", 1)
+    return "orders/unpaid/cash/1"
 
 
 @damage("live_payment")

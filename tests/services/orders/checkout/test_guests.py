@@ -16,7 +16,11 @@ from services.orders.order.records import address_key
 from services.orders.payments.declines import Declines
 from services.orders.payments.results import PaymentResults
 from services.shared.problems import Problem
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import Person, problem
 
@@ -65,6 +69,10 @@ async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
     await problem(await get(other, headers=forged.headers), 401, "invalid_token")
     await problem(await order(paid, key="1"), 400, "invalid_idempotency_key")
     assert (await audit(store)).violations == []
+    await paid.did(paid.staff, f"{other}/withdraw-link")
+    await problem(await get(other, headers=neighbour.headers), 401, "invalid_token")
+    newer = await contacts.signed_token(personal_data(store, Service.ORDERS), int(other.rpartition("/")[2]), ada.id, 1)
+    await paid.get(other, Person(ada.id, "", newer))  # as in a later mail
     monkeypatch.setattr(contacts, "TOKEN_LASTS_MS", -1000)
     await problem(await get(path, headers=ada.headers), 401, "token_expired")
 
@@ -124,3 +132,16 @@ async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidS
     finally:
         await restarted.close(web.Application())
     assert [await with_account(await paid.shop.customer(), HOME) for _ in range(9)] == [201] * 8 + [429]
+
+
+async def test_a_page_of_a_provider_counts_as_a_card_also_after_it_was_given_up(paid: PaidShop) -> None:
+    page = {"provider": "sandbox_page"}
+    ada, path = await guest(paid, payment=page)
+    await paid.did(ada, f"{path}/cancel", {"reason": "no card worked"})
+
+    async def is_cancelled() -> bool:
+        return bool((await paid.get(path, ada))["state"] == "cancelled")
+
+    await until(is_cancelled, PATIENCE_S, "a cancelled order")
+    await guest(paid, payment=page)
+    await problem(await order(paid, payment=page), 429, "too_many_declines")

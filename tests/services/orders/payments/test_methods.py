@@ -13,7 +13,8 @@ from services.orders import job_handlers
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout import placement
 from services.orders.order.order_store import OrderStore
-from services.orders.order.unpaid_cash import UNPAID_CASH, UNPAID_CASH_MAX
+from services.orders.order.unpaid_counts import UNPAID, UNPAID_CASH, UNPAID_CASH_MAX
+from services.orders.payments.adapters.by_hand import CASH_ORDERS
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.shared.store.ids import now_ms
@@ -192,6 +193,44 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_bac
     await codes_become(paid, order, "late_capture", "refund_by_hand")
     await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL // 2)
+
+
+async def test_many_accounts_get_limited_cash_on_delivery_and_staff_can_write_it_off(
+    paid: PaidShop, store: kvstore.Client
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    at_once = {"lines": [{"sku": "cup", "quantity": 2}], "payment": {"provider": "cash_on_delivery"}}
+    others = kvstore.Add(UNPAID + b"cash", CASH_ORDERS - 1)
+    await store.txn(success=[others])
+    stranger, why = await paid.shop.customer(), {"reason": "never paid"}
+    await problem(await paid.say(stranger, "/v1/orders", at_once), 422, "payment_method_unavailable")
+    await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
+    await problem(await paid.say(paid.staff, path(order, "/write-off"), why), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await problem(await paid.say(paid.buyer, path(order, "/write-off"), why), 403, "forbidden")
+    await paid.did(paid.staff, path(order, "/write-off"), why)
+    await paid.becomes(order, state="cancelled")
+    assert await paid.stock_of("cup") == (99, 0, 0)
+    late = await paid.say(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    await problem(late, 409, "order_state")
+    await paid.payment_becomes(await paid.did(paid.buyer, "/v1/orders", at_once), "authorised")
+    await store.txn(success=[kvstore.Add(others.key, -others.delta)])
+
+
+async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: PaidShop) -> None:
+    coupon = "/v1/coupons/TWO"
+    assert (await paid.shop.orders.put(coupon, json={"percent": 10, "limit": 2}, headers=paid.staff.headers)).ok
+    cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
+    transfer = {**cups, "payment": {"provider": "bank_transfer"}}
+    unpaid = await paid.did(paid.buyer, "/v1/orders", transfer)
+    await problem(await paid.say(paid.buyer, "/v1/orders", transfer), 422, "payment_method_unavailable")
+    by_card = await paid.did(paid.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
+    await paid.becomes(by_card, payment_status="paid")
+    for order in (unpaid, by_card):
+        await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
+        await paid.becomes(order, state="cancelled")
+    assert (await paid.get(coupon, paid.staff))["used"] == 1
+    await paid.payment_becomes(await paid.did(paid.buyer, "/v1/orders", transfer), "requires_action")
 
 
 async def test_one_account_cannot_empty_the_stock_with_cash_on_delivery(paid: PaidShop) -> None:
