@@ -33,7 +33,7 @@ from services.orders.checkout.placement import GuestOrderInput, LineItemInput, O
 from services.orders.erasure import forget_guest
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
-from services.orders.invoices.issuing import issue_all
+from services.orders.invoices.records import Buyer
 from services.orders.order import cancellation_rules
 from services.orders.order.bodies import event_of, order_body, order_of, paid_body
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
@@ -384,10 +384,11 @@ class OrderEndpoints:
         address = asdict(checked_address(body))
         before = await read_ship_to(self._store, id)  # its contact and billing address stay, and never change
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
-        stored = await self._personal.encode(ship_to, SHOP)
+        stored, buyer = [await self._personal.encode(one, SHOP) for one in (ship_to, Buyer.of(ship_to))]
 
         def change(draft: Draft) -> Answer:
             fulfilment_rules.change_address(draft, stored)
+            draft.change_buyer(buyer)
             if (country := draft.order.quote.country) not in ("", ship_to.country):
                 detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
                 raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
@@ -442,8 +443,6 @@ class OrderEndpoints:
         and it gets no more mails. The orders of an account are erased with the account. Invoices keep the buyer for
         as long as `GET /v1/invoicing` says.
         """
-        if not await issue_all(self._store):  # a waiting invoice needs its copy of the address first
-            raise Problem("contended", "Many invoices wait for their numbers: try again")
         answer = await self._orders.change(call.command, call.caller, id, forget_guest)
         if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
             await forget_notes(self._store, [id])

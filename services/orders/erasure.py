@@ -9,7 +9,7 @@ deletes the address, in the same transaction (`draft.py`). The user was told a l
 user service). On that date the same job runs again, and deletes the remaining addresses. Staff have to look at such an
 order: they can only cancel it.
 
-Invoices keep their own copy of the address, for as long as the shop must keep them (`invoices/issuing.py`).
+Invoices keep the buyer's name and billing address, for as long as the shop must keep them (`invoices/issuing.py`).
 
 An order keeps the user's id, which names nobody any more. It also keeps the reasons that people typed. Staff are told
 not to write names into them (docs/orders.md).
@@ -25,7 +25,7 @@ from kvstore import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
-from services.orders.invoices.issuing import FORGET_BUYER, before_erasure
+from services.orders.invoices.issuing import FORGET_BUYER
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key, decode_order, order_key, user_orders_of
@@ -41,7 +41,7 @@ from services.shared.work import jobs
 # until the moment `by_ms` (an argument) at the latest.
 FORGET_CUSTOMER: Final = "forget-customer"
 
-# Each order or cart needs at most three deletes, so this is well within the 1,024 operations of a transaction. The
+# Each order or cart needs at most three writes, so this is well within the 1,024 operations of a transaction. The
 # largest orders have some 270 KB, so a batch takes at most 27 MB of memory.
 _BATCH: Final = 100
 _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
@@ -94,18 +94,19 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
         if not ids:
             return some_left
         await forget_notes(store, ids)
-        ended: list[kvstore.Operation] = []
+        writes: list[kvstore.Operation] = []
         found = await read_values(store, map(order_key, ids), decode_order)
-        if invoiced := [order for order in found if order.is_invoiced]:
-            await before_erasure(store, invoiced, by_ms)
         for order in found:
+            if order.is_invoiced:  # an order that has not ended may still get its first invoice
+                due_ms = now_ms() if order.state in _ENDED else by_ms
+                writes.append(jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms))
             if order.state in _ENDED:  # these states are final, and such an order cannot get a new address
-                ended.append(kvstore.Delete(address_key(order.id)))
+                writes.append(kvstore.Delete(address_key(order.id)))
             else:
                 await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
                 some_left = True
-        if ended:
-            await store.txn(success=ended)
+        if writes:
+            await store.txn(success=writes)
         if len(ids) < _BATCH:
             return some_left
         after = page.records[-1].key[len(index) :] + b"\0"

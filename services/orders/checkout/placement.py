@@ -15,6 +15,7 @@ It writes
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
   a payment, that payment and its job take the place of the job for expiry;
+- the buyer for its invoices, if they are on;
 - the cart as ordered, and the idempotency record. The answer to a copy of the request is made again from the order.
 
 An order that costs nothing is confirmed at once, and its stock is allocated.
@@ -53,6 +54,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.unpaid_limits import UnpaidLimits
+from services.orders.invoices.records import Buyer, buyer_key
 from services.orders.order.bodies import placed_body
 from services.orders.order.draft import creation
 from services.orders.order.records import (
@@ -242,7 +244,10 @@ class OrderPlacement:
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = msgspec.structs.replace(payment, network=buyer.network)
-            return self._attempt(creation(order, ship_to, payment), requested, products, order, unchanged, terms)
+            created = creation(order, ship_to, payment)
+            if order.is_invoiced and personal is not None:  # the worker that writes the invoice has no key
+                created.append(kvstore.Put(buyer_key(order.id), await self._personal.encode(Buyer.of(personal), SHOP)))
+            return self._attempt(created, requested, products, order, unchanged, terms)
 
         return await command.run(self._store, prepare, self._first_answer)
 

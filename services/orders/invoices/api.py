@@ -22,6 +22,7 @@ from services.orders.invoices.issuing import issue_some, summaries_of
 from services.orders.invoices.records import (
     SETTINGS_KEY,
     SUMMARIES,
+    Buyer,
     StoredInvoicing,
     buyer_key,
     decode_document,
@@ -30,7 +31,6 @@ from services.orders.invoices.records import (
     document_key,
 )
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import ShipTo
 from services.orders.prices.records import NEW_VERSION
 from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
@@ -174,8 +174,7 @@ class InvoiceApi:
         if address is not None:
             if call.caller.is_staff and order.user_id != call.caller.user_id:
                 await self._audit.record_view(call.staff, order.user_id)
-            ship_to = await self._personal.decode(ShipTo, address.value)
-            buyer = body_of(PostalAddress, ship_to.bill_to or ship_to, phone="")
+            buyer = body_of(PostalAddress, await self._personal.decode(Buyer, address.value))
         return DocumentBody(**asdict(document), buyer=buyer)
 
 

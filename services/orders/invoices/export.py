@@ -11,6 +11,7 @@ import kvstore
 from services.contracts.currencies import decimal_text
 from services.contracts.invoices import Summary, number_text
 from services.contracts.prices import rate_text
+from services.orders.invoices.issuing import issue_all
 from services.orders.invoices.records import (
     COUNTER_KEY,
     WAITING,
@@ -21,7 +22,8 @@ from services.orders.invoices.records import (
     summary_key,
 )
 from services.shared.problems import Problem, parameter_problem
-from services.shared.store.ids import now_ms, order_number, parse_moment
+from services.shared.store.ids import order_number, parse_moment
+from services.shared.store.records import read_values
 
 DOCUMENTS_MAX: Final = 100_000  # some 20 MB, which the service and the pages hold in memory
 _PAGE: Final = 500  # other requests wait while a page becomes rows
@@ -36,11 +38,10 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     `invalid_parameter`, `documents_waiting`."""
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
-    reads = [kvstore.Range(WAITING, kvstore.prefix_end(WAITING), 1), kvstore.Range(COUNTER_KEY)]
-    waiting, counted = (one.records for one in (await store.txn(success=reads)).ranges)
-    counter = decode_counter(counted[0].value) if counted else Counter()
-    if waiting and max(counter.issued_ms, decode_cause(waiting[0].value).at_ms) < to_ms <= now_ms():
+    waiting = (await store.range(prefix=WAITING, limit=1)).records  # there are many if no worker runs
+    if waiting and decode_cause(waiting[0].value).at_ms < to_ms and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
+    (counter,) = await read_values(store, [COUNTER_KEY], decode_counter) or [Counter()]
     first, end = [await _first_from(store, at_ms, counter.number) for at_ms in (from_ms, to_ms)]
     count = (await store.range(summary_key(first), summary_key(end), count_only=True)).count if first < end else 0
     if count > DOCUMENTS_MAX:

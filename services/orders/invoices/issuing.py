@@ -34,7 +34,7 @@ from services.orders.invoices.records import (
     issue_job,
     summary_key,
 )
-from services.orders.order.records import Order, address_key, decode_order, decode_refund, order_key, part_key
+from services.orders.order.records import decode_order, decode_refund, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
@@ -42,7 +42,7 @@ from services.shared.work import jobs
 
 FORGET_BUYER: Final = "forget-buyer"  # its subject is the id of an order
 
-# A document needs three or four of the 1,024 operations of a transaction. The largest orders have some 270 KB, so a
+# A document needs three of the 1,024 operations of a transaction. The largest orders have some 270 KB, so a
 # batch takes at most 27 MB of memory.
 BATCH: Final = 100
 _BATCH_BYTES: Final = 256 * 1024  # a transaction takes no further document after this. So it stays below 1 MiB
@@ -65,7 +65,6 @@ async def issue_some(store: kvstore.Client) -> bool:
         counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
     causes = [decode_cause(record.value) for record in waiting.records]
     keys = {order_key(cause.order_id) for cause in causes}
-    keys.update(address_key(cause.order_id) for cause in causes if cause.place == 1)
     keys.update(part_key("refund", cause.order_id, cause.refund) for cause in causes if cause.refund)
     found = {record.key: record.value for record in await read_keys(store, keys) if record is not None}
     earlier = await summaries_of(store, list({cause.order_id for cause in causes if cause.place > 1}))
@@ -83,8 +82,6 @@ async def issue_some(store: kvstore.Client) -> bool:
             kvstore.Put(document_key(order_id, counter.number), encode(document)),
             kvstore.Put(summary_key(counter.number), encode(StoredSummary(*astuple(document.summary)))),
         ]
-        if cause.place == 1 and (address := found.get(address_key(order_id))):
-            puts.append(kvstore.Put(buyer_key(order_id), address))  # it stays encrypted: a worker has no key
         writes += [*puts, kvstore.Delete(record.key)]
         size_bytes, taken = size_bytes + sum(len(put.value) for put in puts), taken + 1
         if size_bytes > _BATCH_BYTES:
@@ -119,23 +116,11 @@ async def summaries_of(store: kvstore.Client, order_ids: Sequence[int]) -> dict[
     return summaries
 
 
-async def before_erasure(store: kvstore.Client, orders: Sequence[Order], by_ms: int) -> None:
-    """Prepare invoiced orders for the loss of their addresses, which is at `by_ms` at the latest. Waiting invoices get
-    their copy of the address now, and each order gets the job that deletes this copy. Raises `Again`."""
-    if not await issue_all(store):
-        raise Again("contended")
-    # The address goes when the parcel has arrived. With cash on delivery, the money and its invoice come after that.
-    for order in orders:
-        if order.is_due_on_delivery and (address := await store.get(address_key(order.id))) is not None:
-            await store.txn([kvstore.absent(buyer_key(order.id))], [kvstore.Put(buyer_key(order.id), address.value)])
-    await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(one.id), due_ms=by_ms) for one in orders])
-
-
 async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:
     """The handler of `FORGET_BUYER`. Delete the buyer of an order's documents, or come again when the shop need not
     keep the newest one any more."""
     order_id = int(run.job.subject)
-    if not await issue_all(store):  # otherwise a waiting document could write the buyer after this
+    if not await issue_all(store):  # a waiting document counts too
         raise Again("contended")
     if summaries := (await summaries_of(store, [order_id]))[order_id]:
         (settings,) = await read_values(store, [SETTINGS_KEY], decode_settings)

@@ -7,7 +7,7 @@
 | `document-counter` | `Counter`: the last number |
 | `document/{number}` | `StoredSummary` |
 | `order-document/{order}/{number}` | `StoredDocument` |
-| `document-buyer/{order}` | a copy of the order's encrypted address record, as it was at the first invoice |
+| `document-buyer/{order}` | `Buyer`. It is written with the order, and never changes after the first document |
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts import credit
+from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import Document, DocumentKind, Invoicing, Summary
 from services.contracts.prices import Taxed
 from services.contracts.states import RefundState
-from services.orders.order.records import Payment, Refund
+from services.orders.order.records import Payment, Refund, ShipTo
 from services.shared.store.owners import Service
+from services.shared.store.records import body_of
 from services.shared.work import jobs
 
 SETTINGS_KEY: Final = b"orders/invoicing"
@@ -51,6 +53,15 @@ class StoredSummary(Summary, frozen=True, tag_field="v", tag=1):
 
 class StoredDocument(Document, frozen=True, tag_field="v", tag=1):
     pass
+
+
+class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
+    """The address on an order's documents, encrypted with the shop's key. It outlives an erasure, so it has only what
+    an invoice needs: no email, no phone, and no second address."""
+
+    @classmethod
+    def of(cls, ship_to: ShipTo) -> Buyer:
+        return body_of(cls, ship_to.bill_to or ship_to, phone="")
 
 
 class Counter(Struct, frozen=True, tag_field="v", tag=1):

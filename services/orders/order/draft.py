@@ -41,7 +41,7 @@ import kvstore
 from services.contracts.orders import PaymentFlow
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
-from services.orders.invoices.records import WAITING, causes, issue_job
+from services.orders.invoices.records import WAITING, buyer_key, causes, issue_job
 from services.orders.order.bodies import order_of, part_body
 from services.orders.order.declined_cards import OPEN, record_decline
 from services.orders.order.mail_jobs import OrderMail, mail_job, mail_jobs
@@ -313,6 +313,12 @@ class Draft:
         self._writes[key] = kvstore.Put(key, ship_to)
         self.has_address = True
         self.add_event("order.address_changed")
+
+    def change_buyer(self, buyer: bytes) -> None:
+        """Set the address for the order's invoices, if none was written yet. `buyer` is a `Buyer` as it is stored."""
+        if self.order.is_invoiced and not self.order.documents:
+            key = buyer_key(self.order.id)
+            self._writes[key] = kvstore.Put(key, buyer)
 
     def forget_address(self) -> None:
         """Delete the delivery address."""

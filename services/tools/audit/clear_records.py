@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.orders.invoices.records import BUYERS
+from services.orders.invoices.records import BUYERS, Buyer
 from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
 from services.shared.events.records import Subscription, subscriptions_of
 from services.shared.store.audit_log import EntryOrigin, origins_of
@@ -36,7 +36,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     b"users/enrolment/": SecondFactor,
     SIGNING_KEYS: KeyRing,
     ADDRESSES: ShipTo,
-    BUYERS: ShipTo,
+    BUYERS: Buyer,
     NOTES: Note,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),
     **dict.fromkeys(map(subscriptions_of, Service), Subscription),

@@ -66,7 +66,7 @@ class DocumentPass:
         view, order = self._view, case.order
         self._of_orders += len(records)
         documents = [one for record in records if (one := view.decode(decode_document, record)) is not None]
-        for difference in _sums(case, documents, self._waiting.pop(order.id, [])):
+        for difference in differences(case, documents, self._waiting.pop(order.id, [])):
             view.findings.add(SUMS, *difference)
         is_soon = order.paid_ms and 0 <= order.paid_ms - order.created_ms < 60_000
         kept = order.captured - order.refunded + order.refunds_pending - sum(one.given_twice for one in case.payments)
@@ -106,7 +106,7 @@ class DocumentPass:
         return count
 
 
-def _sums(case: Case, documents: Sequence[Document], waiting: Sequence[Cause]) -> Iterator[Difference]:
+def differences(case: Case, documents: Sequence[Document], waiting: Sequence[Cause]) -> Iterator[Difference]:
     order = case.order
     if (count := len(documents) + len(waiting)) != order.documents or (count and not order.is_invoiced):
         yield Difference(case.key, f"{order.documents if order.is_invoiced else 0} documents", count)

@@ -19,7 +19,7 @@ from services.orders.prices.calculation import Discount, Item, calculate
 _NAMES = ("Lamp", "Tea <green> & black", "茶杯", "Odd \uffff sign")
 _RATES = (19000, 7000, 5500, 9975, 0)
 _SHOP = PostalAddress("Shop GmbH", "Musterstraße 1", "", "10115", "Berlin", "", "DE", "")
-_SELLERS = (
+SELLERS = (
     Seller(_SHOP, "DE123456789"),
     Seller(_SHOP, "DE123456789", "12/345/67890", footer="Two\nlines"),
     Seller(_SHOP, tax_number="12/345/67890", exemption="A small business charges no tax"),
@@ -46,7 +46,7 @@ def _order(chance: Random) -> Order:
 def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     """Return an order and its documents. It is paid at once, in parts, or without a cancelled piece. Then a line may be
     refunded, and that refund may fail."""
-    order, settings = _order(chance), Invoicing(chance.choice(_SELLERS), True, "Europe/Berlin", 10)
+    order, settings = _order(chance), Invoicing(chance.choice(SELLERS), True, "Europe/Berlin", 10)
     country = chance.choice(("DE", "CH", "XK", ""))
     buyer = PostalAddress("Ada", "1 Street", "Flat 2", "", "Town", "North", country, "") if country else None
     documents: list[DocumentBody] = []

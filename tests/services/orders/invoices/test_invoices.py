@@ -22,15 +22,16 @@ from services.contracts.prices import by_rate
 from services.orders import erasure
 from services.orders.invoices import issuing
 from services.orders.invoices.export import export
-from services.orders.invoices.records import WAITING
+from services.orders.invoices.records import WAITING, buyer_key
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import address_key
+from services.orders.order.records import ShipTo, address_key
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Charge
-from services.shared.store.ids import now_ms, timestamp
+from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
 from services.tools.audit.run import audit
@@ -64,14 +65,17 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 async def sold(paid: PaidShop, charge: str = "ch_1") -> int:
     """Place an order for 28.70, and record its money as a worker would. Return its id."""
-    order = await paid.placed(ship_to=ADDRESS)
+    order_id: int = (await paid.placed(ship_to=ADDRESS))["id"]
+    await record_money(paid, order_id, charge)
+    return order_id
 
+
+async def record_money(paid: PaidShop, order_id: int, charge: str = "ch_1") -> None:
     def pay(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
         payment_rules.authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
 
-    await OrderStore(paid.shop.store).apply(order["id"], pay)
-    return int(order["id"])
+    await OrderStore(paid.shop.store).apply(order_id, pay)
 
 
 async def exported(paid: PaidShop, period: str = ALWAYS) -> list[dict[str, str]]:
@@ -169,7 +173,9 @@ async def test_no_number_is_given_again_after_a_restore(
             assert not (await audit(store)).violations
 
 
-async def test_money_that_comes_back_or_goes_twice_has_its_document(paid: PaidShop) -> None:
+async def test_money_that_comes_back_or_goes_twice_has_its_document(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     order_id, orders = await sold(paid, "=cmd()"), OrderStore(paid.shop.store)
 
     async def provider_says(refunded: int, charged_back: int) -> None:
@@ -178,8 +184,12 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(paid: PaidSh
 
     for refunded, charged_back in ((0, 1000), (0, 0), (2870, 0), (2870, 500)):
         await provider_says(refunded, charged_back)
-    closed = f"/v1/document-export?issued_from=2000-01-01T00:00:00Z&issued_to={timestamp(now_ms())}"
-    await problem(await paid.shop.orders.get(closed, headers=paid.staff.headers), 409, "documents_waiting")
+    with monkeypatch.context() as slow:
+        slow.setattr(issuing, "BATCH", 1)
+        slow.setattr(issuing, "_BATCHES_MAX", 1)
+        answer = await paid.shop.orders.get(f"/v1/document-export?{ALWAYS}", headers=paid.staff.headers)
+        await problem(answer, 409, "documents_waiting")
+    assert len(await exported(paid)) == 5, "no worker runs, and the period has not ended"
     assert [one["number"] for one in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
     assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await exported(paid)] == [
         ("invoice", "", "28.70", "'=cmd()"),
@@ -198,6 +208,7 @@ async def test_erasure_spares_the_buyer_until_the_shops_date(paid: PaidShop, mon
     forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
     assert await store.get(address_key(order_id)) is None
+    assert await issuing.issue_all(store)
     kept = await paid.get(path, paid.staff)
     assert kept["buyer"]["name"] == "Ada"
 
@@ -230,6 +241,22 @@ async def test_cash_that_comes_after_an_erasure_gets_an_invoice_with_its_buyer(p
     assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Ada"
 
 
+async def test_the_buyer_follows_the_address_until_the_first_invoice_and_goes_if_there_is_none(paid: PaidShop) -> None:
+    store = paid.shop.store
+    unpaid, order = [await paid.placed(ship_to=ADDRESS) for _ in range(2)]
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "Before"})
+    await record_money(paid, order["id"])
+    await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
+    await paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
+    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
+    await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
+    for record in [one for one in await all_jobs(store) if b"/forget-buyer/" in one.key]:
+        await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
+    assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Before"
+    assert await store.get(buyer_key(unpaid["id"])) is None
+
+
 async def all_jobs(store: kvstore.Client) -> Sequence[kvstore.Record]:
     return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
 
@@ -246,7 +273,7 @@ async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_era
     body = {
         "lines": [{"sku": "cup", "quantity": 1}],
         "ship_to": ADDRESS,
-        "bill_to": {**ADDRESS, "name": "Ada Ltd"},
+        "bill_to": {**ADDRESS, "name": "Ada Ltd", "phone": "+49301234567"},
         "contact": {"email": "ada@example.com"},
         "payment": {"token": "tok_ok"},
     }
@@ -265,6 +292,11 @@ async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_era
     await until(partial(is_in, "cancelled"), PATIENCE_S, "a cancelled order", poll_s=0.02)
     await paid.stop_workers()
     await paid.did(paid.staff, f"{path}/erase-contact")
+    assert await issuing.issue_all(paid.shop.store)
     invoice = await (await paid.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
+    record = await paid.shop.store.get(buyer_key(placed["order"]["id"]))
+    assert record is not None
+    kept = await personal_data(paid.shop.store, Service.ORDERS).decode(ShipTo, record.value)  # with any further field
+    assert kept == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
     assert invoice["buyer"]["name"] == "Ada Ltd"
     assert any(b"/forget-buyer/" in one.key for one in await all_jobs(paid.shop.store))
