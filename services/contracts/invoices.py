@@ -47,6 +47,8 @@ class DocumentKind(StrEnum):
     """The reason for a document.
 
     - `invoice`: money was captured.
+    - `cancellation`: an order that was paid in parts is paid in full. This cancels the invoices of the parts, and one
+      invoice for the goods follows. No money goes back.
     - `credit_note`: a refund has succeeded.
     - `correction`: a refund has failed after its credit note.
     - `loss`: money went back to the customer twice. `recovery`: such money came back. These two are for the shop's own
@@ -54,6 +56,7 @@ class DocumentKind(StrEnum):
     """
 
     INVOICE = "invoice"
+    CANCELLATION = "cancellation"
     CREDIT_NOTE = "credit_note"
     CORRECTION = "correction"
     LOSS = "loss"
@@ -61,8 +64,8 @@ class DocumentKind(StrEnum):
 
     @property
     def sign(self) -> int:
-        """1 if the shop got the money, and -1 if it gave it."""
-        return -1 if self in (DocumentKind.CREDIT_NOTE, DocumentKind.LOSS) else 1
+        """1 if the amount adds to the shop's sales, and -1 if it is taken off."""
+        return -1 if self in (DocumentKind.CANCELLATION, DocumentKind.CREDIT_NOTE, DocumentKind.LOSS) else 1
 
     @property
     def is_for_customer(self) -> bool:
@@ -83,7 +86,8 @@ class Summary(Struct, frozen=True):
     - `issued_on`: the day of `issued_at` in the shop's time zone. A higher number never has an earlier `issued_at`.
     - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a refund by other means.
     - `refund`: the number of the order's refund, or 0.
-    - `refers_to`: the order's first invoice for a credit note, and the credit note for a correction.
+    - `refers_to`: the credit note for a correction. For a credit note or a cancellation, it is the order's first
+      invoice that was not cancelled before.
     - `country`: where the goods go, or empty.
     """
 
@@ -113,7 +117,7 @@ class LineKind(StrEnum):
 
 class DocumentLine(Struct, frozen=True, omit_defaults=True):
     """A line of a document. `amount` is after the `discount`. `unit_price` and `discount` are gross or net, as the
-    document's `prices` says. They are 0 unless the line has all pieces of the order's line."""
+    document's `prices` says. They are 0 unless the line has the whole of the order's line."""
 
     kind: LineKind
     amount: Taxed

@@ -331,6 +331,7 @@ def device_name(user_agent: str) -> str:
 # The name of each kind of document, and the sentence below its sums.
 DOCUMENTS: Final = {
     "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
+    "cancellation": (N_("Cancellation of invoices"), N_("One new invoice replaces those for the part payments.")),
     "credit_note": (N_("Credit note"), N_("This amount was refunded.")),
     "correction": (N_("Correction"), N_("The refund has failed, so its credit note is cancelled.")),
     "loss": (N_("Loss"), N_("This amount went back to the customer twice.")),

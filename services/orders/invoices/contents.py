@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from datetime import datetime
+from functools import partial
 from zoneinfo import ZoneInfo
 
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
-from services.contracts.prices import Taxed, by_rate, half_up, pieces_of, spread
+from services.contracts.prices import Taxed, by_rate, first_pieces, part_of, whole_line
 from services.orders.invoices.records import Cause, Counter, StoredDocument
 from services.orders.order.records import Order, Refund
+from services.orders.payments.refund_parts import less, taken_from
 from services.shared.store.ids import timestamp
 
 
@@ -18,14 +21,22 @@ def document_of(
 ) -> StoredDocument:
     """Return the document with the number and the time of `counter`. `refund` is the one that the cause names.
     `earlier` are the order's documents so far, the oldest first."""
-    invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE]
+    cancelled_at = max((one.number for one in earlier if one.kind is DocumentKind.CANCELLATION), default=0)
+    invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE and one.number > cancelled_at]
     named: Sequence[Summary] = ()
     if cause.kind is DocumentKind.INVOICE:
         lines = _sold(cause, order, invoices)
-    elif refund is not None:
-        lines = [DocumentLine(LineKind.AMOUNT, one) for one in cause.by_rate]
-        of_refund = [one for one in earlier if one.refund == refund.number]
-        named = invoices[:1] if cause.kind is DocumentKind.CREDIT_NOTE else of_refund[-1:]
+    elif cause.kind is DocumentKind.CANCELLATION:
+        lines, named = _amounts(_sum_of(invoices)), invoices
+    elif cause.kind is DocumentKind.CREDIT_NOTE:
+        # A refund is split as if the order were paid in full. If it is not, less tax was invoiced.
+        left = _sum_of([one for one in earlier if one.kind.is_for_customer])
+        is_enough = sum(one.gross for one in left) >= cause.amount  # if not, a correction follows in the same change
+        parts = taken_from(left, cause.amount, cause.by_rate) if is_enough else cause.by_rate
+        lines, named = _amounts(parts), invoices
+    elif cause.kind is DocumentKind.CORRECTION:
+        named = [one for one in earlier if one.refund == cause.refund][-1:]
+        lines = _amounts(named[0].by_rate)
     else:
         lines = [DocumentLine(LineKind.AMOUNT, Taxed(0, cause.amount, 0, cause.amount))]
     assert sum(line.amount.gross for line in lines) == cause.amount, (cause, lines)
@@ -51,47 +62,42 @@ def document_of(
 
 
 def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
-    """Return the lines of an invoice. If the money pays the whole order, or all that was not cancelled, these are its
-    goods. Otherwise it is a part payment, which is spread over the tax rates that earlier invoices have left."""
-    whole = _goods(order, [0] * len(order.lines))
-    choices = [_goods(order, cause.cancelled), whole] if cause.cancelled else [whole]
-    for lines in choices:
-        if sum(line.amount.gross for line in lines) == cause.amount:
-            return lines
-    taken = [Taxed(one.rate, -one.net, -one.tax, -one.gross) for invoice in invoices for one in invoice.by_rate]
-    for lines in choices:
-        left = [one for one in by_rate([*(line.amount for line in lines), *taken]) if one.gross > 0]
-        if sum(one.gross for one in left) >= cause.amount:
-            return _shares(cause.amount, left)
-    return _shares(cause.amount, by_rate(line.amount for line in whole))  # it is paid again, after a refund
-
-
-def _goods(order: Order, cancelled: Sequence[int]) -> list[DocumentLine]:
-    """Return the pieces that were not cancelled, and shipping."""
-    lines = [
-        DocumentLine(
-            LineKind.GOODS,
-            pieces_of(line, gone, line.quantity - gone),
-            line.quantity - gone,
-            line.sku,
-            line.name,
-            unit_price=0 if gone else line.unit_price,
-            discount=0 if gone else line.discount,
+    """Return the lines of an invoice. If the money pays all that is charged, these are its goods. Otherwise it is a
+    part payment, which is spread over the tax rates that earlier invoices have left."""
+    lines = _goods(cause, order)
+    charged = by_rate(line.amount for line in lines)
+    if sum(one.gross for one in charged) == cause.amount:
+        return lines
+    left = less(charged, _sum_of(invoices))
+    if sum(one.gross for one in left) < cause.amount:  # it is paid again, or the provider has taken too much
+        times = cause.amount // order.total + 1
+        left = by_rate(
+            Taxed(one.rate, one.net * times, one.tax * times, one.gross * times) for one in order.quote.by_rate
         )
-        for line, gone in zip(order.lines, cancelled, strict=True)
-        if gone < line.quantity
-    ]
-    return lines and [*lines, *(DocumentLine(LineKind.SHIPPING, one) for one in order.quote.shipping)]
+    return _amounts(taken_from(left, cause.amount))
 
 
-def _shares(amount: int, wholes: Sequence[Taxed]) -> list[DocumentLine]:
-    """Return `amount` as a line for each tax rate, in the proportions of `wholes`."""
-    lines = []
-    for whole, share in zip(wholes, spread(amount, [one.gross for one in wholes]), strict=True):
-        if share:
-            tax = min(share, half_up(max(whole.tax, 0) * share, whole.gross))
-            lines.append(DocumentLine(LineKind.AMOUNT, Taxed(whole.rate, share - tax, tax, share)))
-    return lines
+def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
+    """Return the goods that are charged, and shipping. A piece that was cancelled too late is charged too: its refund
+    gets a credit note."""
+    lines, none = [], [0] * len(order.lines)
+    for line, cancelled, uncharged in zip(order.lines, cause.cancelled or none, cause.uncharged or none, strict=True):
+        gone = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_pieces, line))
+        if gone < line.quantity:
+            amount = part_of(whole_line(line), uncharged, line.total - uncharged)
+            price = (0, 0) if gone or uncharged else (line.unit_price, line.discount)
+            lines.append(DocumentLine(LineKind.GOODS, amount, line.quantity - gone, line.sku, line.name, *price))
+    return [*lines, *(DocumentLine(LineKind.SHIPPING, one) for one in order.quote.shipping)]
+
+
+def _sum_of(documents: Sequence[Summary]) -> tuple[Taxed, ...]:
+    """Return what the documents add to the shop's sales, at each rate."""
+    added, taken = ([part for one in documents if one.kind.sign == sign for part in one.by_rate] for sign in (1, -1))
+    return less(added, taken)
+
+
+def _amounts(parts: Sequence[Taxed]) -> list[DocumentLine]:
+    return [DocumentLine(LineKind.AMOUNT, one) for one in parts if one.gross]
 
 
 def _refunded_goods(refund: Refund | None, order: Order) -> tuple[str, ...]:

@@ -13,7 +13,12 @@ from services.contracts.invoices import DocumentBody, DocumentKind, DocumentLine
 from services.contracts.prices import rate_text
 from services.shared.problems import Problem
 
-_TYPES: Final = {DocumentKind.INVOICE: "380", DocumentKind.CREDIT_NOTE: "381", DocumentKind.CORRECTION: "383"}
+_TYPES: Final = {
+    DocumentKind.INVOICE: "380",
+    DocumentKind.CANCELLATION: "381",
+    DocumentKind.CREDIT_NOTE: "381",
+    DocumentKind.CORRECTION: "383",
+}
 _PIECE: Final = "C62"
 _NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTRY_CODES: Final = {"XK": "1A"}  # the standard's list has another code for Kosovo

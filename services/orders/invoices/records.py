@@ -13,7 +13,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -24,7 +24,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import Document, DocumentKind, Invoicing, Summary
 from services.contracts.prices import Taxed
 from services.contracts.states import RefundState
-from services.orders.order.records import Payment, Refund, ShipTo
+from services.orders.order.records import Order, Payment, Refund, ShipTo
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of
 from services.shared.work import jobs
@@ -72,8 +72,9 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
-    """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` has the cancelled
-    pieces of each line at that moment, and is empty if there were none. `by_rate` is the refund's split then."""
+    """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` and `uncharged` have
+    these fields of each line at that moment, or are empty without cancelled pieces. `by_rate` is the refund's split
+    then."""
 
     kind: DocumentKind
     order_id: int
@@ -85,6 +86,7 @@ class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     place: int = 0
     at_ms: int = 0
     cancelled: tuple[int, ...] = ()
+    uncharged: tuple[int, ...] = ()
 
 
 decode_settings = msgspec.json.Decoder(StoredInvoicing).decode
@@ -116,27 +118,42 @@ def issue_job(now_ms: int) -> kvstore.Put:
     return jobs.put(Service.ORDERS, ISSUE_JOB, "all", due_ms=due_ms, traceparent="")
 
 
-def causes(
-    payments_before: Mapping[int, Payment],
-    refunds_before: Mapping[int, Refund],
-    payments: Mapping[int, Payment],
-    refunds: Mapping[int, Refund],
-) -> Iterator[Cause]:
+class Books(Protocol):
+    """An order with its money, before or after a change."""
+
+    @property
+    def order(self) -> Order: ...
+    @property
+    def payments(self) -> Mapping[int, Payment]: ...
+    @property
+    def refunds(self) -> Mapping[int, Refund]: ...
+
+
+def causes(old: Books, new: Books) -> Iterator[Cause]:
     """Yield the money that a change of an order has moved. This compares records, so no rule can forget a document."""
-    for attempt, payment in payments.items():
-        was = payments_before.get(attempt)
-        where = payment.provider, payment.charge
-        if (captured := payment.captured - (was.captured if was else 0)) > 0:
-            yield Cause(DocumentKind.INVOICE, payment.order_id, captured, *where)
+    for attempt, payment in new.payments.items():
+        was = old.payments.get(attempt)
+        where, invoiced = (payment.provider, payment.charge), was.captured if was else 0
+        # The tax of a part payment is a guess: goods may be cancelled after it. So the end replaces all parts.
+        if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
+            yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where)
+            invoiced = 0
+        if payment.captured > invoiced:
+            yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *where)
         if twice := payment.given_twice - (was.given_twice if was else 0):
             yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)
-    for number, refund in refunds.items():
-        before = refunds_before.get(number)
+    for number, refund in new.refunds.items():
+        before = old.refunds.get(number)
         if before is not None and before.state is refund.state:
             continue
         for kind, one in ((DocumentKind.CORRECTION, before), (DocumentKind.CREDIT_NOTE, refund)):
             if one is not None and one.state in _GIVEN:
-                yield Cause(kind, one.order_id, one.amount, *_way_of(one, payments[one.attempt]), number, one.by_rate)
+                where = _way_of(one, new.payments[one.attempt])
+                yield Cause(kind, one.order_id, one.amount, *where, number, one.by_rate)
+
+
+def _is_paid(order: Order) -> bool:
+    return order.captured + sum(line.uncharged for line in order.lines) >= order.total
 
 
 def _way_of(refund: Refund, payment: Payment) -> tuple[str, str]:

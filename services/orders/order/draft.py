@@ -447,12 +447,14 @@ class Draft:
 
     def _documents(self) -> list[kvstore.Append]:
         """Return a write for each invoice or credit note that the change needs. A job gives them their numbers."""
-        cancelled = tuple(line.cancelled for line in self.order.lines)
-        more: dict[str, Any] = {"at_ms": self.now_ms, "cancelled": cancelled if any(cancelled) else ()}
-        found = causes(self._before.payments, self._before.refunds, self.payments, self.refunds)
+        lines = self.order.lines
+        more: dict[str, Any] = {"at_ms": self.now_ms}
+        if any(line.cancelled for line in lines):
+            more["cancelled"] = tuple(line.cancelled for line in lines)
+            more["uncharged"] = tuple(line.uncharged for line in lines)
         return [
             kvstore.Append(WAITING, encode(replace(cause, place=place, **more)))
-            for place, cause in enumerate(found, self._before.order.documents + 1)
+            for place, cause in enumerate(causes(self._before, self), self._before.order.documents + 1)
         ]
 
     def _given_twice(self) -> int:

@@ -69,7 +69,7 @@ class Refunded:
                 self._pieces[line.sku] += 0 if line.is_cancelled else line.quantity
         for one in self._order.lines:
             self._pieces[one.sku] = max(0, self._pieces[one.sku] - one.refunded_cancelled)
-        self._shipping = _less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
+        self._shipping = less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
         self._by_others = sum(one.amount for one in self._refunds if one.origin is not RefundOrigin.SHOP)
 
     @property
@@ -157,16 +157,13 @@ class Refunded:
         order = self._order
         lines = {line.sku: line for line in order.lines}
         paid = (part_of(whole_line(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
-        left = _less([*paid, *order.quote.shipping], (part for one in self._refunds for part in one.by_rate))
+        left = less([*paid, *order.quote.shipping], (part for one in self._refunds for part in one.by_rate))
         shipping = _spread_over(self._shipping, purpose.shipping)
         named = list(shipping)
         for one in purpose.lines:
             line = lines[one.sku]
             named.append(part_of(whole_line(line), line.total - self.left(line), one.amount))
-        most = {part.rate: part for part in left}
-        parts = [_within(part, most[part.rate]) for part in by_rate(named)]
-        parts += _spread_over(_less(left, parts), amount - sum(part.gross for part in parts))
-        return shipping, by_rate(part for part in parts if part.gross)
+        return shipping, taken_from(left, amount, named)
 
 
 def overpaid(draft: Draft) -> int:
@@ -175,10 +172,19 @@ def overpaid(draft: Draft) -> int:
     return Refunded(draft).overpaid() if is_any_gone else 0
 
 
-def _less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:
+def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:
     """Return what is left at each rate. Neither the net amount nor the tax is below 0."""
     rests = by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in taken)])
     return by_rate(Taxed(one.rate, net := max(0, one.net), tax := max(0, one.tax), net + tax) for one in rests)
+
+
+def taken_from(left: Sequence[Taxed], amount: int, named: Iterable[Taxed] = ()) -> tuple[Taxed, ...]:
+    """Return `amount` by tax rate, as a part of `left`. It has `named` as far as that is left at each rate. The rest is
+    spread over all rates."""
+    most = {part.rate: part for part in left}
+    parts = [_within(part, most[part.rate]) for part in by_rate(named) if part.rate in most]
+    parts += _spread_over(less(left, parts), amount - sum(part.gross for part in parts))
+    return by_rate(part for part in parts if part.gross)
 
 
 def _spread_over(left: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:

@@ -40,7 +40,7 @@ SUMS: Final = declare(
 )
 FORGOTTEN: Final = declare("forgotten_document", "Documents that wait for a number have a job.")
 MOVEMENT_SUMS: Final = declare("movement_sums", "The money of the statistics is the money that the orders have kept.")
-_SIGNS: Final = {"invoice": 1, "credit_note": -1, "correction": 1, "loss": -1, "recovery": 1}
+_SIGNS: Final = {"invoice": 1, "cancellation": -1, "credit_note": -1, "correction": 1, "loss": -1, "recovery": 1}
 
 
 class DocumentPass:
@@ -121,6 +121,10 @@ def differences(case: Case, documents: Sequence[Document], waiting: Sequence[Cau
             yield Difference(case.key, f"lines of document {summary.number} that add up", summary.by_rate)
         if summary.kind == "invoice":
             invoiced += of_lines
+        elif summary.kind == "cancellation":
+            if of_lines != invoiced:
+                yield Difference(case.key, f"a cancellation of {dict(invoiced)}", summary.by_rate)
+            invoiced.clear()
     is_whole = order.payments == 1 and order.captured == order.total and not waiting
     if is_whole and not any(line.cancelled for line in order.lines) and invoiced != _by_rate(order.quote.by_rate):
         yield Difference(case.key, f"invoices for {order.quote.by_rate}", dict(invoiced))
@@ -130,7 +134,7 @@ def differences(case: Case, documents: Sequence[Document], waiting: Sequence[Cau
     found: Counter[str] = Counter()
     moved = [(one.summary.kind, one.summary.refund, one.summary.total) for one in documents]
     for kind, number, amount in (*moved, *((one.kind, one.refund, one.amount) for one in waiting)):
-        name = "captured" if kind == "invoice" else f"refund {number}" if number else "given twice"
+        name = "captured" if kind in ("invoice", "cancellation") else f"refund {number}" if number else "given twice"
         found[name] += _SIGNS[kind] * amount
     for name in sorted(expected.keys() | found.keys()):
         if expected[name] != found[name]:

@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Seller
 from services.contracts.orders import RefundLine
-from services.contracts.prices import PriceMode, pieces_of, price_without
+from services.contracts.prices import PriceMode, first_pieces, pieces_of, price_without
 from services.contracts.states import OrderState, RefundState
 from services.orders.invoices.contents import document_of
 from services.orders.invoices.records import Cause, Counter
@@ -52,6 +52,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     documents: list[DocumentBody] = []
 
     def issue(kind: DocumentKind, amount: int, refund: Refund | None = None, cancelled: tuple[int, ...] = ()) -> None:
+        uncharged = tuple(map(first_pieces, order.lines, cancelled))
         cause = Cause(
             kind,
             order.id,
@@ -60,6 +61,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
             "ch_1",
             *((refund.number, refund.by_rate) if refund else (0, ())),
             cancelled=cancelled,
+            uncharged=uncharged,
         )
         earlier = [one.summary for one in documents]
         document = document_of(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
@@ -70,9 +72,12 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
         gone = (1, *[0] * (len(order.lines) - 1))
         issue(DocumentKind.INVOICE, price_without(order.total, zip(order.lines, gone, strict=True)), cancelled=gone)
     else:
-        cuts = sorted(chance.sample(range(1, order.total), 2)) if way < 0.4 else []
-        for begin, end in zip([0, *cuts], [*cuts, order.total], strict=True):
-            issue(DocumentKind.INVOICE, end - begin)
+        if way < 0.4:
+            first, both = sorted(chance.sample(range(1, order.total), 2))
+            issue(DocumentKind.INVOICE, first)
+            issue(DocumentKind.INVOICE, both - first)
+            issue(DocumentKind.CANCELLATION, both)
+        issue(DocumentKind.INVOICE, order.total)
     if chance.random() < 0.7:
         piece = pieces_of(line, 0, 1)
         named = (RefundLine(line.sku, 1, piece.gross),)

@@ -17,12 +17,13 @@ from uuid import uuid4
 import pytest
 
 import kvstore
+from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
-from services.contracts.prices import by_rate
 from services.orders import erasure
 from services.orders.invoices import issuing
+from services.orders.invoices.contents import document_of
 from services.orders.invoices.export import export
-from services.orders.invoices.records import WAITING, buyer_key
+from services.orders.invoices.records import WAITING, Cause, Counter, buyer_key
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import ShipTo, address_key
@@ -87,8 +88,15 @@ async def exported(paid: PaidShop, period: str = ALWAYS) -> list[dict[str, str]]
 def test_the_invoices_of_a_sale_have_the_tax_of_its_quote_however_it_is_paid() -> None:
     for seed in range(300):
         order, documents = documents_of_a_sale(Random(seed))
-        invoiced = by_rate(part for one in documents if one.summary.kind == "invoice" for part in one.summary.by_rate)
+        invoiced = [one.summary.by_rate for one in documents if one.summary.kind == "invoice"][-1]
         assert invoiced == order.quote.by_rate or sum(one.gross for one in invoiced) < order.total, seed
+
+
+def test_money_beyond_the_total_does_not_stop_the_invoices() -> None:
+    order, (first, *_) = documents_of_a_sale(Random(1))
+    cause = Cause(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
+    settings = Invoicing(first.seller, True, "UTC", 10)
+    assert document_of(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 
 
 async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_provider(paid: PaidShop) -> None:

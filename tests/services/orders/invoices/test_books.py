@@ -1,0 +1,121 @@
+"""Whatever happens to an order, its documents have the tax of the goods that the customer has paid for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+from unittest.mock import patch
+
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis.stateful import run_state_machine_as_test
+from msgspec.structs import asdict, replace
+
+import kvstore
+from services.contracts.invoices import Document, DocumentKind, Invoicing
+from services.contracts.orders import CaptureMode
+from services.contracts.prices import Taxed, by_rate
+from services.orders.invoices.contents import document_of
+from services.orders.invoices.records import ISSUE_JOB, WAITING, Counter, decode_cause
+from services.orders.order.draft import Draft
+from services.orders.order.records import OrderLine, order_key
+from services.orders.prices.calculation import Item, calculate
+from services.shared.store.records import encode
+from services.tools.audit.invoices import differences
+from tests.length import length
+from tests.services.orders.invoices.random_sales import SELLERS
+from tests.services.orders.order_rules import ORDER_ID, SKUS, OrderRules
+
+_RATES: Final = (100_000, 50_000, 0)  # the amounts of these orders are a few cents
+
+
+class InvoicedRules(OrderRules):
+    """Orders with tax and invoices. Each document is written at once."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.documents: list[Document] = []
+        operations = Draft.operations
+
+        def issuing(draft: Draft) -> list[kvstore.Operation]:
+            others = []
+            for one in operations(draft):
+                if isinstance(one, kvstore.Append) and one.prefix == WAITING:
+                    self.issue(draft, one.value)
+                elif not (isinstance(one, kvstore.Put) and ISSUE_JOB.encode() in one.key):
+                    others.append(one)
+            return others
+
+        self.patches.append(patch.object(Draft, "operations", issuing))
+        self.patches[-1].start()
+
+    def issue(self, draft: Draft, stored: bytes) -> None:
+        cause, earlier = decode_cause(stored), [one.summary for one in self.documents]
+        invoicing, refund = Invoicing(SELLERS[0], True, "UTC", 10), draft.refunds.get(cause.refund)
+        self.documents.append(document_of(cause, Counter(cause.place, 0), invoicing, draft.order, refund, earlier))
+
+    def place(self, quantities: list[int], prices: list[int]) -> None:
+        items = [Item(*one) for one in zip(prices, quantities, _RATES, strict=False)]
+        priced = calculate(items)
+        goods = zip(SKUS, items, priced.lines, strict=False)
+        lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for sku, item, line in goods)
+        self.place_quoted(lines, priced.quote)
+        self.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self.order, is_invoiced=True)))])
+
+    @property
+    def books(self) -> tuple[Taxed, ...]:
+        """The sum of the customer's documents, without the rates at which nothing is left."""
+        signed = (
+            Taxed(one.rate, *(document.summary.kind.sign * part for part in (one.net, one.tax, one.gross)))
+            for document in self.documents
+            for one in document.summary.by_rate
+            if document.summary.kind.is_for_customer
+        )
+        return tuple(one for one in by_rate(signed) if one.net or one.tax)
+
+    def let_it_end(self) -> None:
+        super().let_it_end()
+        assert not list(differences(self.case(), self.documents, []))
+        kinds = [one.summary.kind for one in self.documents]
+        # A refund of a part payment may have the rate of goods that are cancelled later.
+        if "cancellation" not in kinds or "credit_note" not in kinds[: kinds.index(DocumentKind.CANCELLATION)]:
+            assert all(one.net >= 0 and one.tax >= 0 for one in self.books), self.books
+        if self.order.state == "completed" and self.order.captured:
+            invoice = [one for one in self.documents if one.summary.kind == "invoice"][-1]
+            assert {line.kind for line in invoice.lines} == {"goods"}
+
+
+def test_no_life_of_an_order_gives_back_tax_that_was_not_invoiced() -> None:
+    examples = length(short=6, long=100)
+    chosen = settings(max_examples=examples, stateful_step_count=30, deadline=None, suppress_health_check=HealthCheck)
+    run_state_machine_as_test(InvoicedRules, settings=chosen)
+
+
+@pytest.fixture
+def rules() -> Iterator[InvoicedRules]:
+    """A cup for 600 with a tax of 300, and a pot for 600 with a tax of 200. Nothing is captured yet."""
+    rules = InvoicedRules()
+    try:
+        rules.begin([1, 1], [600, 600], CaptureMode.MANUAL, 2)
+        yield rules
+    finally:
+        rules.teardown()
+
+
+@pytest.mark.parametrize("first", [600, 250])
+def test_a_part_payment_has_no_tax_of_goods_that_are_cancelled_later(rules: InvoicedRules, first: int) -> None:
+    rules.capture(1, first)
+    rules.work_off()
+    rules.cancel_line("pot", 1)
+    rules.capture(1, None)
+    rules.work_off()
+    assert rules.books == (Taxed(100_000, 300, 300, 600),)
+    assert [line.sku for line in rules.documents[-1].lines] == ["cup"]
+
+
+def test_the_refund_of_a_part_payment_gives_back_the_tax_of_its_invoice(rules: InvoicedRules) -> None:
+    rules.capture(1, 600)
+    rules.work_off()
+    rules.cancel(0)
+    rules.work_off()
+    assert (rules.order.refunded, rules.books) == (600, ())
