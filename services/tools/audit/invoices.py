@@ -35,8 +35,8 @@ NUMBERS: Final = declare(
 CHANGED: Final = declare("document_changed", "A document was written once, and its summary says the same.")
 SUMS: Final = declare(
     "document_sums",
-    "Each document adds up. An order's invoices are its captured money, and have the tax of its quote. Its credit"
-    " notes, less their corrections, are its refunds.",
+    "Each document adds up. An order's invoices, less their cancellation, are its captured money, and have the tax of"
+    " its quote. Its credit notes, less their corrections, are its refunds.",
 )
 FORGOTTEN: Final = declare("forgotten_document", "Documents that wait for a number have a job.")
 MOVEMENT_SUMS: Final = declare("movement_sums", "The money of the statistics is the money that the orders have kept.")
