@@ -1,4 +1,4 @@
-"""Whatever happens to an order, its documents have the tax of the goods that the customer has paid for."""
+"""The documents of an order always have the tax of the goods that the customer has paid for."""
 
 from __future__ import annotations
 
@@ -46,8 +46,14 @@ class InvoicedRules(OrderRules):
                     others.append(one)
             return others
 
-        self.patches.append(patch.object(Draft, "operations", issuing))
-        self.patches[-1].start()
+        self.issuing = patch.object(Draft, "operations", issuing)
+        self.issuing.start()
+
+    def teardown(self) -> None:
+        try:
+            super().teardown()
+        finally:
+            self.issuing.stop()
 
     def issue(self, draft: Draft, stored: bytes) -> None:
         cause, earlier = decode_cause(stored), [one.summary for one in self.documents]
@@ -87,7 +93,9 @@ class InvoicedRules(OrderRules):
 
 def test_no_life_of_an_order_gives_back_tax_that_was_not_invoiced() -> None:
     examples = length(short=6, long=100)
-    chosen = settings(max_examples=examples, stateful_step_count=30, deadline=None, suppress_health_check=HealthCheck)
+    chosen = settings(
+        max_examples=examples, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
+    )
     run_state_machine_as_test(InvoicedRules, settings=chosen)
 
 
