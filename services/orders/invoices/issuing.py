@@ -76,6 +76,7 @@ async def issue_some(store: kvstore.Client) -> bool:
         counter = Counter(counter.number + 1, max(counter.issued_ms, cause.at_ms))
         refund = decode_refund(found[part_key("refund", order_id, cause.refund)]) if cause.refund else None
         before = earlier.setdefault(order_id, [])
+        del before[cause.place - 1 :]  # another process may have been faster. Then the comparison below fails
         document = document_of(cause, counter, settings, decode_order(found[order_key(order_id)]), refund, before)
         before.append(document.summary)
         puts = [

@@ -209,6 +209,33 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
     assert not (await audit(paid.shop.store)).violations
 
 
+async def test_one_invoice_replaces_the_parts_also_if_two_number_them_at_once(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, order_id = paid.shop.store, (await paid.placed(ship_to=ADDRESS))["id"]
+
+    def pay_a_part(draft: Draft) -> None:
+        payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
+        payment_rules.authorised(draft, 1, Charge("ch_1", "EUR", 2870, 1000, 0))
+
+    await OrderStore(store).apply(order_id, pay_a_part)
+    assert await issuing.issue_some(store)
+    rest = Charge("ch_1", "EUR", 2870, 2870, 0)
+    await OrderStore(store).apply(order_id, lambda draft: payment_rules.captured(draft, 1, rest))
+    summaries_of = issuing.summaries_of
+
+    async def overtaken(*arguments: Any) -> Any:
+        monkeypatch.setattr(issuing, "summaries_of", summaries_of)
+        assert await issuing.issue_some(store)
+        return await summaries_of(*arguments)
+
+    monkeypatch.setattr(issuing, "summaries_of", overtaken)
+    assert not await issuing.issue_some(store)
+    found = [(row["kind"], row["gross"]) for row in await exported(paid)]
+    assert found == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
+    assert not (await audit(store)).violations
+
+
 async def test_erasure_spares_the_buyer_until_the_shops_date(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     store = paid.shop.store
     order_id = await sold(paid)
