@@ -73,11 +73,13 @@ class Hold(Struct, frozen=True, tag_field="v", tag=1):
 
 class CreditResult(Struct, frozen=True):
     """The result of a key: it has taken effect, or it has a `refusal`, or no request with this key has arrived.
-    `hold` is the present state of the key's payment, if that has ever held credit."""
+    `hold` is the present state of the key's payment, if that has ever held credit. `amount` is that of the first
+    request with this key."""
 
     is_done: bool
     refusal: CreditRefusal | None
     hold: Hold | None
+    amount: int = 0
 
 
 def answer_id(request_id: str) -> str:

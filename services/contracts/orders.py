@@ -332,6 +332,7 @@ class OrderAction(StrEnum):
     MARK_PAID = "mark_paid"
     REFUND = "refund"
     SETTLE_OUTSIDE = "settle_outside"
+    MARK_FAILED = "mark_failed"
     SHIP = "ship"
     CANCEL_LINES = "cancel_lines"
     WRITE_OFF = "write_off"

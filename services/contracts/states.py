@@ -288,6 +288,10 @@ REFUND: Final = StateMachine(
         "the shop made it, and no other refund has given the money back",
         "it counts as refunded; a cancelling order may be settled",
     ),
+    Transition(
+        RefundState.SETTLED_OUTSIDE, RefundEvent.FAIL, RefundState.FAILED,
+        "staff say that the money came back", "the order needs attention",
+    ),
 )  # fmt: skip
 
 

@@ -105,6 +105,9 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
     if trials.allows(cancellation_rules.write_off, ""):
         yield ActionBody(OrderAction.WRITE_OFF)
+    for number in trials.found.refunds:
+        if trials.allows(payment_rules.mark_failed, number, ""):
+            yield ActionBody(OrderAction.MARK_FAILED, number)
     order = trials.found.order
     if trials.allows(payment_rules.refund, 1, ""):
         refunded = trials.refunded

@@ -78,6 +78,7 @@ PROVIDER_MISSING: Final = "provider_missing"
 PAYMENT_MOVED: Final = "payment_moved"
 VOID_REFUSED: Final = "void_refused"
 PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund, and not a reason of a job
+KEY_REUSED: Final = "key_reused"  # the `failure` of a refund whose key belongs to one that a restore has taken back
 
 # The reasons for which a job may be parked, and what staff can do. `internal`, a bug, is not in the list.
 PARK_REASONS: Final = {
@@ -368,10 +369,13 @@ class OrderJobs:
         if asked.to_credit:
             result = await self._grant(payment, request)
         else:
-            result = await self._result_of(run, payment, self._provider(payment).refund, request, lookup)
+            # After a restore, even a new refund may have been sent before, and the provider may have forgotten its key.
+            result = await self._result_of(run, payment, self._provider(payment).refund, request, lookup, ask=True)
 
         def decide(draft: Draft) -> None:
             match result:
+                case Succeeded() | Pending() if result.refund_amount not in (None, asked.amount):
+                    payment_rules.refund_failed(draft, number, KEY_REUSED)  # the reconciliation records the other one
                 case Succeeded():
                     payment_rules.refund_succeeded(draft, number, result.refund)
                 case Declined():

@@ -173,7 +173,7 @@ class CreditLedger:
             if receipt is not None:
                 is_other = request.operation is not None and request != receipt.request
                 refusal = receipt.refusal or (CreditRefusal.KEY_REUSED if is_other else None)
-                return CreditResult(refusal is None, refusal, hold)
+                return CreditResult(refusal is None, refusal, hold, receipt.request.amount)
             if request.operation is None:
                 return CreditResult(False, None, hold)
             outcome = await self._carry_out(txn, request, hold)
@@ -181,7 +181,7 @@ class CreditLedger:
             if isinstance(outcome, Hold):
                 txn.put(hold_key, encode(hold := outcome))
             txn.put(RECEIPTS + request.key.encode(), encode(Receipt(request, refusal)))
-            return CreditResult(refusal is None, refusal, hold)
+            return CreditResult(refusal is None, refusal, hold, request.amount)
 
         return await self._store.run_transaction(body)
 

@@ -314,7 +314,7 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
     """Money that goes back to the customer.
 
     - `attempt`: the payment that is refunded. `return_number`: the return that the refund is for, or 0.
-    - `note`: how the money was given back by other means, after the refund had failed.
+    - `note`: how staff gave the money back by other means, or why it came back.
     - `lines`, `shipping`: what the money is for. `by_rate`: the whole amount by tax rate (`refund_parts.py`).
     - `to_credit`: the customer gets store credit. So the refund is not on the books of the payment's provider.
     - `request_key`: if `origin` is not the shop, the key was never sent.

@@ -162,6 +162,12 @@ class SettlementInput(RequestBody, frozen=True):
     note: Text
 
 
+class FailureInput(RequestBody, frozen=True):
+    """Why the money came back."""
+
+    note: Text
+
+
 class PaymentEndpoints:
     def __init__(
         self, store: kvstore.Client, orders: OrderStore, results: PaymentResults, methods: PaymentMethods
@@ -350,6 +356,22 @@ class PaymentEndpoints:
         If the order is `cancelling`, this can complete the cancellation.
         """
         return await self._orders.change(call.command, call.caller, id, payment_rules.settle_outside, number, body.note)
+
+    @post(
+        "/v1/orders/{id}/refunds/{number}/mark-failed",
+        {200: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state",),
+    )
+    async def mark_refund_failed(self, call: Call, id: Id, number: Number, body: FailureInput) -> Answer:
+        """Mark a refund that staff have sent as failed
+
+        Call this if the money of a refund that was settled outside the provider comes back, for example because the
+        customer's account is closed. The customer is owed the money again, and the order needs attention.
+        """
+        return await self._orders.change(call.command, call.caller, id, payment_rules.mark_failed, number, body.note)
 
     @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
     async def list_refunds(self, call: Call, id: Id) -> web.Response:

@@ -296,6 +296,7 @@ async def a_request_whose_answer_was_lost_is_found(rig: Rig) -> str | None:
         for known in ("", refund_id):
             found = _is(Succeeded, await paid.find(refund.key, known), f"the refund {refund.key}")
             _expect(found.refund == refund_id, refund_id, found)
+            _expect(found.refund_amount == refund.amount, f"the `refund_amount` {refund.amount}", found)
     return None
 
 

@@ -429,6 +429,17 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     return settled
 
 
+def mark_failed(draft: Draft, number: int, note: str) -> Refund:
+    """Record that the money of a refund came back after staff had sent it. The customer is owed it again. Raises
+    `Problem`: `not_found`, `order_state`."""
+    sent = draft.find(Refund, number)
+    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit
+    if not (sent.state is RefundState.SETTLED_OUTSIDE or (sent.state is RefundState.SUCCEEDED and is_by_hand)):
+        raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
+    refund_failed(draft, number, DeclineCode.REFUND_FAILED)
+    return draft.put(draft.refunds[number], note=note)
+
+
 # --- results from the provider ----------------------------------------------------------------------------------------
 
 

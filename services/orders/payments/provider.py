@@ -14,6 +14,8 @@ Rules for callers
 5. `ProviderRefused` means that the request had no effect. An earlier copy of it may have had one.
 6. A webhook's event only tells you to look. Events may come twice, late, out of order, or never. The event names a key:
    call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
+7. After a restore, a new request may get the key of a forgotten one. So believe the amounts of a result, and not those
+   of the request. A result with another `refund_amount` belongs to another refund.
 
 `find` returns None if the provider has not acted on the key. The request may still be on its way, so it may take effect
 later. To be certain, send the same request again and use its answer. Or void it, if the provider has
@@ -285,10 +287,12 @@ class DeclineCode(StrEnum):
 
 class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):
     """The request has taken effect. `charge` is the charge at the time of the answer, or from `find`, as it is now. If
-    the request was a refund, `refund` is the provider's id of it."""
+    the request was a refund, `refund` is the provider's id of it, and `refund_amount` its amount on the provider's
+    books."""
 
     charge: Charge
     refund: str = ""
+    refund_amount: int | None = None
 
 
 class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
@@ -311,10 +315,11 @@ class RequiresAction(Struct, frozen=True, tag_field="status", tag="requires_acti
 
 
 class Pending(Struct, frozen=True, tag_field="status", tag="pending"):
-    """The provider has no result yet."""
+    """The provider has no result yet. `refund` and `refund_amount` are as in `Succeeded`."""
 
     charge_id: str
     refund: str = ""
+    refund_amount: int | None = None
 
 
 Result = Succeeded | Declined | RequiresAction | Pending

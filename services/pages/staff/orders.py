@@ -230,6 +230,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "mark-paid": mark_paid,
     "refund": refund,
     "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
+    "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),
     "ship": ship,
     "deliver": deliver,
     "lose": lose,

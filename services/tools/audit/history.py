@@ -46,6 +46,7 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
         "pending": ("succeeded", "failed"),
         "succeeded": ("failed",),  # if the money came back, or never reached the customer
         "failed": ("settled_outside",),
+        "settled_outside": ("failed",),
     },
     "shipment": {
         "": ("shipped",),

@@ -223,6 +223,8 @@ async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, 
         await staff.waits_for("The shop has to send €25.00 back", "#waits")
         await staff.submit("settle-1", {"note": "sent on Monday"})
         await paid.becomes(order, state="cancelled", refunded=2500)
+        await staff.submit("mark-failed-1", {"note": "the account is closed"})
+        await paid.becomes(order, refunded=0)
 
 
 async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> None:

@@ -157,7 +157,7 @@ def _result_of(key: str, answer: CreditResult) -> Result | None:
         charge = Charge(charge_id, "", 0, 0, 0, is_voided=operation is Operation.VOID)
     else:
         charge = Charge(charge_id, hold.currency, hold.amount, hold.captured, hold.refunded, hold.is_released)
-    return Succeeded(charge, key if operation is Operation.REFUND else "")
+    return Succeeded(charge, key, answer.amount) if operation is Operation.REFUND else Succeeded(charge)
 
 
 def open_store_credit(session: aiohttp.ClientSession) -> StoreCredit:

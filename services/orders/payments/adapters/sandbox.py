@@ -378,9 +378,9 @@ def _authorised(charge: _Charge) -> Result:
 
 def _refunded(charge: _Charge, refund: _Refund) -> Result:
     if refund.status == "succeeded":
-        return Succeeded(_charge(charge), refund.id)
+        return Succeeded(_charge(charge), refund.id, refund.amount)
     if refund.status == "pending":
-        return Pending(charge.id, refund.id)
+        return Pending(charge.id, refund.id, refund.amount)
     if refund.status == "failed":
         return Declined(DeclineCode.REFUND_FAILED, refund.status, charge.id)
     raise ProviderUnknown("answer_invalid", f"the refund has the unknown status {refund.status[:50]}")

@@ -559,9 +559,9 @@ class StripeProvider:
 
     async def _refund_result(self, refund: _Refund, intent_id: str) -> Result:
         if refund.state == "succeeded":
-            return Succeeded(await self._charge(await self._intent(intent_id)), refund.id)
+            return Succeeded(await self._charge(await self._intent(intent_id)), refund.id, refund.amount)
         if refund.state == "pending":
-            return Pending(intent_id, refund.id)
+            return Pending(intent_id, refund.id, refund.amount)
         return Declined(DeclineCode.REFUND_FAILED, refund.status, intent_id)
 
     async def _charge(self, intent: _Intent) -> Charge:

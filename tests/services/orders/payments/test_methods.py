@@ -145,6 +145,18 @@ async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidSho
     await paid.becomes(order, state="cancelled", refunded=TOTAL)
     await codes_become(paid, order)
 
+    failed, note = path(order, "/refunds/1/mark-failed"), {"note": "the account is closed"}
+    await problem(await paid.say(paid.buyer, failed, note), 403, "forbidden")
+    for _ in range(2):  # the second transfer may come back as well
+        await paid.did(paid.staff, failed, note)
+        await problem(await paid.say(paid.staff, failed, note), 409, "order_state")
+        seen = await paid.get(path(order, "/overview"))
+        assert (seen["order"]["refunded"], seen["owed_refunds"]) == (0, [1])
+        await codes_become(paid, order, "refund_failed")
+        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "to the new account"})
+        await paid.becomes(order, refunded=TOTAL)
+    assert not (await audit(paid.shop.store)).violations
+
 
 async def test_a_transfer_for_a_cancelled_order_has_to_be_sent_back(paid: PaidShop) -> None:
     order, _ = await begun(paid, "bank_transfer")

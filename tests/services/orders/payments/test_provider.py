@@ -100,7 +100,7 @@ async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
         for number, after in ((1, 300), (2, 600)):
             refund = Refund(key=of(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR")
             refunded = await provider.refund(refund)
-            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 1000, after), f"re_{number:010d}")
+            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 1000, after), f"re_{number:010d}", 300)
             assert await provider.find(Lookup(refund.key)) == refunded
         # A look-up returns the present state, even for the first request.
         assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 1000, 600))
@@ -158,7 +158,7 @@ async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) 
             await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **money))
             refunds.append(of(payment, Operation.REFUND))
             refund = await psp.provider.refund(Refund(key=refunds[-1], **money))
-            assert refund == Pending(charge.id, f"re_{len(refunds):010d}")
+            assert refund == Pending(charge.id, f"re_{len(refunds):010d}", 1000)
         assert (await psp.ask("POST", "/control/settle"))[1] == {"settled": 4}
         assert isinstance(await psp.provider.find(Lookup(good.key)), Succeeded)
         declined = await psp.provider.find(Lookup(bad.key))

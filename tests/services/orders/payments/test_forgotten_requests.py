@@ -1,0 +1,70 @@
+"""After a restore, a new request may get the key of one that the shop has forgotten, and the provider has not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from services.orders.payments.provider import Capture, Refund
+from services.tools.sandbox_psp.webhooks import Webhooks
+from tests.services.helpers.fake_stripe import RETURN_URL, fake_stripe
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY
+
+
+@pytest.fixture(autouse=True)
+def _no_webhooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They went to the shop before it was restored."""
+    monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    ("name", "forgets_keys", "amount"),
+    [("sandbox", False, 500), ("sandbox", True, 300), ("stripe", False, 500), ("stripe", True, 300)],
+)
+async def test_a_forgotten_refund_is_not_taken_for_another_one_and_not_sent_twice(
+    store: kvstore.Client, tmp_path: Path, name: str, forgets_keys: bool, amount: int
+) -> None:
+    async with fake_stripe() as fake, PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10, price=1000)
+        order = await paid.placed()
+        path, provider = f"/v1/orders/{order['id']}", fake.provider() if name == "stripe" else paid.books
+        if name == "stripe":
+            await paid.did(paid.buyer, f"{path}/payments", {"provider": name, "return_url": RETURN_URL})
+            await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
+            await paid.did(paid.buyer, f"{path}/payments/1/complete")
+        else:
+            await paid.paid(order)
+        await paid.becomes(order, payment_status="paid")
+        await paid.stop_workers()
+        charge = (await provider.charges())[0].charge.id
+        await provider.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
+        if forgets_keys:
+            fake.keys.clear()
+            headers = {"Authorization": f"Bearer {API_KEY}"}
+            async with paid.session.post(paid.psp.make_url("/control/forget-keys"), headers=headers) as answer:
+                assert answer.ok
+
+        await paid.did(paid.staff, f"{path}/refunds", {"amount": amount, "reason": "after the restore"})
+        paid.start_workers(1)
+        await paid.becomes(order, refunded=300)
+        refunds = [(one["amount"], one["state"], one["failure"]) for one in await paid.get(f"{path}/refunds")]
+        refused = [(500, "failed", "key_reused")] if amount == 500 else []
+        assert refunds == [*refused, (300, "succeeded", None)]
+        assert [one.amount for one in await provider.refunds()] == [300]
+
+        await paid.did(paid.staff, f"{path}/refunds", {"amount": 200, "reason": "the rest"})
+        await paid.becomes(order, refunded=500)
+        assert (await provider.charges())[0].charge.refunded == 500
+
+
+async def test_a_forgotten_capture_counts_with_its_own_amount(paid: PaidShop) -> None:
+    order = await paid.placed()
+    await paid.paid(order, capture="manual")
+    await paid.becomes(order, payment_status="authorised")
+    (charge,) = await paid.charges()
+    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=600, currency="EUR", charge=charge.id))
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {"amount": 1000})
+    await paid.becomes(order, captured=600)
