@@ -6,16 +6,18 @@ These are violations (`Violation`):
 - an erasure or an ended session does not arrive at the order service;
 - jobs are still due long after the last fault, or were parked for a reason that is not listed;
 - an order cannot be placed, paid and confirmed after the last fault;
-- by the provider's books an order was paid twice, the auditor finds something, or replicas differ.
+- by the providers' books an order was paid twice, or their sums differ from the export for the accountant;
+- a mail is lost, the auditor finds something, or replicas differ.
 
-Targets (`Promise`) make sure that enough happened: orders, kills, and failures of every kind. In each outage, the
-other service must have gone on.
+Targets (`Promise`) make sure that enough happened: orders, kills, failures, and each kind of `kinds.py`. In each
+outage, the other service must have gone on.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
 import random
 import sys
 import time
@@ -24,28 +26,38 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import aiohttp
 import msgspec
 
 import kvstore
 from services.orders.job_handlers import PARK_REASONS
+from services.orders.payments.provider import Books
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
+from services.tools.audit.credit import CreditBooks
+from services.tools.audit.findings import Findings
+from services.tools.audit.view import View
 from services.tools.shoppers.client import Refused
 from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
 from services.tools.shoppers.simulation import Options as ShoppersOptions
 from services.tools.shoppers.simulation import Simulation
 from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
+from tests.chaos_shop import books, stripe_adapter
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
+from tests.chaos_shop.kinds import ALL_FROM_MINUTES, count_kinds
+from tests.chaos_shop.late_money import LateMoney, pass_an_hour
 from tests.chaos_shop.leavers import Leavers
 from tests.chaos_shop.mails import lost_mails
 from tests.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
 from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.chaos_shop.shop import Shop, nodes_of
+from tests.chaos_shop.stripe_server import RATES as STRIPE_RATES
+from tests.chaos_shop.stripe_server import FailingStripe
 from tests.cluster.harness import ROOT, until
+from tests.services.helpers.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.services.helpers.mail_server import TAKEN, MailServer
 
 # After many failures a job pauses for five minutes, and further jobs follow.
@@ -61,6 +73,7 @@ KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 ENDS_PER_MINUTE = 10
 _MAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
+_MAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
 _STORIES_MAX = 20
 
 Stores = dict[Service, kvstore.Client]
@@ -96,6 +109,8 @@ class Statistics(msgspec.Struct, kw_only=True):
     ends_missing: int = 0
     longest_arrival_s: float = 0.0
     failures: dict[str, int] = {}
+    kinds: dict[str, int] = {}
+    sums: dict[str, tuple[int, int]] = {}
     parked: dict[str, int] = {}
     quiet_after_s: float = 0.0
     confirmed_after: int = 0
@@ -103,6 +118,19 @@ class Statistics(msgspec.Struct, kw_only=True):
     audit: Any = None
     faults_lasted_s: float = 0.0
     lasted_s: float = 0.0
+
+
+class World(NamedTuple):
+    """The shop, and all that is around it. `store` is that of orders."""
+
+    shop: Shop
+    store: kvstore.Client
+    simulation: Simulation
+    leavers: Leavers
+    provider: ProviderControl
+    stripe: FailingStripe
+    late_money: LateMoney
+    mails: MailServer
 
 
 class ShopChaos(Campaign[Options]):
@@ -122,32 +150,40 @@ class ShopChaos(Campaign[Options]):
     async def play(self) -> None:
         options = self.options
         async with (
+            aiohttp.ClientSession() as session,
             MailServer.open() as mails,
+            FailingStripe.open(session, options.seed) as stripe,
             Shop.open(
                 self.path,
                 pay_within_minutes=options.pay_within_minutes,
                 seed=options.seed,
                 rates=RATES,
                 mail_url=mails.url,
+                more_providers=[stripe_adapter.NAME],
+                environment=_finding(stripe),
             ) as shop,
-            aiohttp.ClientSession() as session,
             shop.clusters[Service.ORDERS].client() as store,
         ):
             provider = ProviderControl(session, shop.url("psp"))
             chance = random.Random(options.seed)
             mails.answer = lambda: "451 try again later" if chance.random() < _MAILS_REFUSED else TAKEN
             shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
+            stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong answers from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
+                    late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
+                    world = World(shop, store, simulation, leavers, provider, stripe, late_money, mails)
                     self.began = time.monotonic()
-                    await together(self._shopping(shop, simulation, leavers, provider), beside=[leavers.watch(store)])
+                    await together(self._shopping(world), beside=[leavers.watch(store), late_money.run()])
                     mails.answer = lambda: TAKEN
-                    await together(self._end(shop, simulation, leavers, provider, store), beside=[leavers.watch(store)])
+                    await together(self._end(world), beside=[leavers.watch(store)])
                     await self._check_mails(store, mails)
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
+            if stripe.errors:
+                self.found("Stripe met errors", "\n".join(stripe.errors[:_STORIES_MAX]))
 
     def _shoppers(self, shop: Shop) -> ShoppersOptions:
         options = self.options
@@ -168,9 +204,10 @@ class ShopChaos(Campaign[Options]):
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    async def _shopping(self, shop: Shop, simulation: Simulation, leavers: Leavers, provider: ProviderControl) -> None:
+    async def _shopping(self, world: World) -> None:
         """Shop until the shop has closed and the last customer has gone. Raises Violation."""
         options = self.options
+        shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
         self.say(f"{options.shoppers} shoppers come; kills begin")
         lasts_s = 60 * options.minutes
         lanes = (
@@ -178,6 +215,7 @@ class ShopChaos(Campaign[Options]):
             lane(options.seed, STORE_ROUND, options.store_pause_s),
         )
         faults = [self._kills(shop, provider, *one, lasts_s) for one in zip(lanes, self._lanes, strict=True)]
+        faults.append(self._mail_outage(world.mails, lasts_s))
         if options.has_outages:
             faults.append(self._outages(shop, lambda: _sales(simulation) + leavers.counts, lasts_s))
 
@@ -253,6 +291,17 @@ class ShopChaos(Campaign[Options]):
         await shop.start(*outage.victims)
         self.say(f"{outage.name} is back. Meanwhile: {survived}")
 
+    async def _mail_outage(self, mails: MailServer, lasts_s: float) -> None:
+        """Take the mail server down. The shop may be down too, so the outage lasts until a mail has met it."""
+        await asyncio.sleep(lasts_s / 2 - self.now())
+        self.say("the mail server is down")
+        mails.is_down = True
+        await asyncio.sleep(_MAILS_DOWN * lasts_s)
+        while not mails.turned_away and self.now() < lasts_s:
+            await asyncio.sleep(_MAILS_DOWN * lasts_s)
+        mails.is_down = False
+        self.say(f"the mail server is back. It has turned {mails.turned_away} mails away")
+
     async def _arrivals(self, leavers: Leavers) -> None:
         """Wait until each erasure and each ended session has arrived at the order service."""
 
@@ -269,42 +318,60 @@ class ShopChaos(Campaign[Options]):
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
-    async def _end(
-        self, shop: Shop, simulation: Simulation, leavers: Leavers, provider: ProviderControl, store: kvstore.Client
-    ) -> None:
-        """Check everything after the last fault. `store` is that of orders. Raises Violation, `GaveUp` and `Broken`."""
+    async def _end(self, world: World) -> None:
+        """Check everything after the last fault. Raises Violation, `GaveUp` and `Broken`."""
+        shop, store, simulation, leavers, provider, stripe, late_money, mails = world
         self.say("no more faults; waiting until all work is done")
         healed_at = self.now()
+        stripe.rates = {}
         await self._heal(provider)
         async with shop.clusters[Service.USERS].client() as store_of_users:
             stores = {Service.USERS: store_of_users, Service.ORDERS: store}
-            await self._quiet(stores, provider)
+            await self._quiet(stores, world)
             self.figures.quiet_after_s = self.now() - healed_at
             self.say(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
             self.figures.confirmed_after = await self._more_orders(simulation)
-            await self._quiet(stores, provider)
+            self.say("an hour passes: the shop looks for money whose webhooks were lost")
+            with checking("the reconciliation does not end"):
+                await pass_an_hour(store, QUIET_WITHIN_S)
+            await self._quiet(stores, world)
+            await late_money.refund_second_payments()
+            await self._quiet(stores, world)
             self.say("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
             self.figures.shoppers = report_of(simulation, self.now(), read_back)
-            if twice := await provider.paid_twice():
+            all_books: list[Books] = [
+                provider.books,
+                stripe.provider(),
+                CreditBooks(View(store_of_users, 0, Findings())),
+            ]
+            if twice := await books.paid_twice(all_books, late_money.refunded_at_desk):
                 self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")
+            self.figures.sums = await books.sums(store, all_books)
+            self.figures.kinds = await count_kinds(store, simulation.tally.outcomes) | {
+                "late money pays an order twice": len(late_money.refunded_at_desk),
+                **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
+                "a mail arrives": len(mails.mails),
+                "a mail meets a server that is down": mails.turned_away,
+            }
             self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
         if unlisted:
             self.found("parked for a reason that is not listed", ", ".join(unlisted))
         await self._arrivals(leavers)
         self.say("the auditor")
-        self.figures.audit = await self._audit(shop)
+        self.figures.audit = await self._audit(shop, stripe)
         with checking("replicas differ"):
             await together(*(cluster.converged() for cluster in shop.clusters.values()))
 
     async def _check_mails(self, store: kvstore.Client, mails: MailServer) -> None:
+        wanted, lost = 0, list[str]()
+
         async def none_is_lost() -> bool:
             nonlocal wanted, lost
             wanted, lost = await lost_mails(store, mails)
             return not lost
 
-        wanted, lost = 0, list[str]()
         with suppress(AssertionError):  # the violation below names them
             await until(none_is_lost, QUIET_WITHIN_S, "all mails arrive", poll_s=1.0)
         self.say(f"{wanted - len(lost)} of {wanted} mails about orders have arrived")
@@ -322,12 +389,13 @@ class ShopChaos(Campaign[Options]):
         except TimeoutError:
             raise Violation("the provider does not come back", f"within {HEAL_WITHIN_S:g} s") from None
 
-    async def _quiet(self, stores: Stores, provider: ProviderControl) -> None:
+    async def _quiet(self, stores: Stores, world: World) -> None:
         """Wait until no job is due or will be retried, no worker is busy, and every webhook is delivered. Jobs that
         are planned for later may stay, such as the expiry of an order. Raises Violation."""
 
         async def is_quiet() -> bool:
-            return not await under_way(stores) and await provider.look() == 0
+            has_webhooks = await world.provider.look() != 0 or bool(world.stripe.deliveries)
+            return not has_webhooks and not await under_way(stores) and await world.provider.look() == 0
 
         try:
             await until(is_quiet, QUIET_WITHIN_S, "no job is due, and no webhook is pending", poll_s=0.25)
@@ -370,12 +438,13 @@ class ShopChaos(Campaign[Options]):
             return False
         return True
 
-    async def _audit(self, shop: Shop) -> Any:
+    async def _audit(self, shop: Shop, stripe: FailingStripe) -> Any:
         """Return the auditor's report. Raises Violation if it could not do its work."""
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "services", "audit", "--declined-cards=1000",
             "--endpoints", shop.clusters[Service.ORDERS].endpoints,
             "--users-endpoints", shop.clusters[Service.USERS].endpoints, "--psp-url", shop.url("psp"), "--json",
+            "--provider", stripe_adapter.NAME, env=os.environ | _finding(stripe),
             cwd=ROOT, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:
@@ -435,6 +504,10 @@ class ShopChaos(Campaign[Options]):
             is_clean = bool(audit["is_clean"])
         ends_min = max(1, int(ENDS_PER_MINUTE * minutes))
         arrived = {what: figures.ends_arrived.get(what, 0) for what in ("erasures", "ended sessions")}
+        never = [kind for kind, count in figures.kinds.items() if not count]
+        used = f"{len(figures.kinds) - len(never)} of {len(figures.kinds)}" + "".join(
+            f"; never: {one}" for one in never
+        )
         return [
             *(map(self._promise_of, OUTAGES) if self.options.has_outages else ()),
             Promise(
@@ -459,7 +532,17 @@ class ShopChaos(Campaign[Options]):
             Promise("parked jobs have a listed reason", parked, "parked for a reason that is not listed" not in broken),
             Promise("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
             Promise("the auditor finds nothing", checked, is_clean),
-            Promise("no order is paid twice", "by the provider's books", "paid twice" not in broken),
+            Promise("no order is paid twice", "by the providers' books", "paid twice" not in broken),
+            Promise(
+                "the sums of the export equal each provider's books",
+                ", ".join(f"{name} {ours} and {theirs} cents" for name, (ours, theirs) in figures.sums.items()),
+                bool(figures.sums) and all(ours == theirs for ours, theirs in figures.sums.values()),
+            ),
+            Promise(
+                f"each kind happens, in a campaign of {ALL_FROM_MINUTES:g} minutes or more",
+                used,
+                bool(figures.kinds) and not (never and minutes >= ALL_FROM_MINUTES),
+            ),
         ]
 
     def _promise_of(self, outage: Outage) -> Promise:
@@ -476,6 +559,7 @@ class ShopChaos(Campaign[Options]):
     def details(self) -> list[str]:
         figures = self.figures
         lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(figures.kills.items()))
+        lines += table("Kinds of sales and of trouble", "kind | times", figures.kinds.items())
         lines += table("Failures of the provider", "failure | at least this often", figures.failures.items())
         if (shoppers := figures.shoppers) is not None:
             lines += table("Visits", "outcome | times", shoppers.outcomes.items())
@@ -486,6 +570,11 @@ class ShopChaos(Campaign[Options]):
             ]
             lines += table("Latencies, faults included", "endpoint | requests | p50 ms | p99 ms | longest ms", rows)
         return lines + super().details()
+
+
+def _finding(stripe: FailingStripe) -> dict[str, str]:
+    """Return the variables with which a process finds this Stripe."""
+    return stripe_adapter.environment(stripe.url, API_KEY, WEBHOOK_SECRET)
 
 
 def _sales(simulation: Simulation) -> Counter[str]:

@@ -13,6 +13,7 @@ from typing import Any
 
 import aiohttp
 
+from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.loading import open_sandbox, sandbox_secrets
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS, Failure
 
@@ -72,18 +73,25 @@ class ProviderControl:
         await self._ask("PUT", "/control/failures", {"rates": {}, "settle_ms": 0, "late_ms": 0})
         await self._ask("POST", "/control/settle")
 
-    async def paid_twice(self) -> list[str]:
-        """Return the orders that were charged more than once, by the provider's own books. Raises `ProviderUnknown`."""
-        provider = open_sandbox(self._session, self.url)
-        taken: Counter[str] = Counter()
-        after = ""
-        while entries := await provider.charges(after):
-            taken.update(entry.key.partition(":")[0] for entry in entries if entry.charge.captured)
-            after = entries[-1].charge.id
-        return [order for order, times in taken.items() if times > 1]
+    @property
+    def books(self) -> SandboxProvider:
+        return open_sandbox(self._session, self.url)
 
-    async def _ask(self, method: str, path: str, body: Any = None) -> Any:
-        headers = {"Authorization": f"Bearer {sandbox_secrets().api_key()}"}
+    async def try_to(self, path: str) -> None:
+        """Ask for a change that may not happen: the provider may be down, or the charge may not allow it."""
+        with suppress(aiohttp.ClientError, TimeoutError, OSError):
+            await self._ask("POST", path)
+
+    async def refund_at_desk(self, charge_id: str) -> bool:
+        """Refund a whole charge without the shop. Return whether it had money. Raises `aiohttp.ClientError`."""
+        charge = await self._ask("GET", f"/v1/charges/{charge_id}")
+        if charge["captured"]:
+            body = {"amount": charge["captured"], "currency": charge["currency"]}
+            await self._ask("POST", f"/v1/charges/{charge_id}/refunds", body, key=f"desk-{charge_id}")
+        return bool(charge["captured"])
+
+    async def _ask(self, method: str, path: str, body: Any = None, key: str = "") -> Any:
+        headers = {"Authorization": f"Bearer {sandbox_secrets().api_key()}"} | ({"Idempotency-Key": key} if key else {})
         async with self._session.request(
             method, self.url + path, json=body, headers=headers, timeout=_TIMEOUT
         ) as answer:

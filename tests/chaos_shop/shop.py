@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -27,10 +27,7 @@ def nodes_of(service: Service) -> tuple[str, ...]:
     return tuple(f"n{number} of {service}" for number in (1, 2, 3))
 
 
-_PROVIDERS = [
-    f"--provider={name}"
-    for name in ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit")
-]
+PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit")
 
 
 class Shop:
@@ -54,8 +51,11 @@ class Shop:
         rates: dict[str, float],
         shares_cluster: bool = False,
         mail_url: str = "",
+        more_providers: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Shop]:
-        """`rates`: the provider's failures from its first start on, also after every restart."""
+        """`rates`: the provider's failures from its first start on, also after every restart. `environment`:
+        further variables for the services."""
         paths = {service: path / service for service in Service}  # each service remembers its cluster there
         for directory in paths.values():
             directory.mkdir()
@@ -77,20 +77,21 @@ class Shop:
                 f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
                 "--store-credit", f"--credit-per-day={10**12}", port=users_port,
             )  # fmt: skip
-            of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS], f"--psp-url={psp.url}", *_PROVIDERS)
-            options = [f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
+            providers = [f"--psp-url={psp.url}", *(f"--provider={name}" for name in (*PROVIDERS, *more_providers))]
+            of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS])
+            options = [*providers, f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
             options.append("--declined-cards=1000")  # an account has the open payments of many customers
             services: dict[str, Process] = {
                 "psp": psp,
                 "users": users,
                 "orders 1": ServiceProcess("orders", *of_orders, *options, port=orders_port),
                 "orders 2": ServiceProcess("orders", *of_orders, *options, port=other_port),
-                "worker 1": WorkerProcess(*of_orders, name="worker-1"),
-                "worker 2": WorkerProcess(*of_orders, name="worker-2"),
+                "worker 1": WorkerProcess(*of_orders, *providers, name="worker-1"),
+                "worker 2": WorkerProcess(*of_orders, *providers, name="worker-2"),
             }
             for process in services.values():
                 process.environment = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234", "STORE_CREDIT_URL": users.url}
-                process.environment |= {"MAIL_URL": mail_url, "SHOP_URL": "https://shop.example"}
+                process.environment |= {"MAIL_URL": mail_url, "SHOP_URL": "https://shop.example", **(environment or {})}
             await together(*map(stack.enter_async_context, services.values()))
             yield cls(clusters, services)
 

@@ -46,7 +46,7 @@ POLL_MAX_S: Final = 2.0
 _WAIT_S: Final = 2  # for the result of a payment, in one request
 _ACTION_TIMEOUT_S: Final = 5.0
 _ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
-_WITHOUT_CARD: Final = ("redirect", "qr", "transfer", "on_delivery", "account")
+_WITHOUT_CARD: Final = {"redirect": 3, "qr": 1, "transfer": 1, "on_delivery": 1, "account": 2}  # with their weights
 WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
 
 
@@ -89,7 +89,7 @@ class Customer:
         self._chance = chance
         self._address = chance.choice(ADDRESSES)
         self._coupon = {"coupon": chance.choice(COUPONS)} if self._happens(0.4) else {}
-        self._providers: list[str] = []  # the ways to pay without a card that this customer would use
+        self._method: Any = None  # the way to pay without a token that this customer tries first
 
     @property
     def _is_guest(self) -> bool:
@@ -146,10 +146,11 @@ class Customer:
         for template, parts, query in chance.sample(looks, chance.randint(1, 3)):
             await account.ask("GET", template, *parts, query=query)
             await self._think()
-        if self._happens(0.25):
+        if self._happens(0.5):
             offered = (await account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
             offered = [one for one in offered if not (self._is_guest and PaymentFlow(one["flow"]).needs_account)]
-            self._providers = [one["provider"] for one in offered if one["flow"] in _WITHOUT_CARD]
+            if offered := [one for one in offered if one["flow"] in _WITHOUT_CARD]:
+                (self._method,) = chance.choices(offered, [_WITHOUT_CARD[one["flow"]] for one in offered])
 
     def _wanted(self) -> dict[str, int]:
         skus = self._chance.sample(self._habits.skus, min(len(self._habits.skus), self._chance.choice((1, 1, 2, 3))))
@@ -192,6 +193,8 @@ class Customer:
             self._coupon = {}
         if cart["total"] is not None:
             placement["expected_total"] = cart["total"]
+        if self._happens(0.3):  # the customer reads the terms, and prices may change meanwhile
+            await self._think()
         try:
             return await self._place(lines, placement | paying, cart["id"])
         except Left:
@@ -223,6 +226,8 @@ class Customer:
             answers = await self._command(path, body=body | self._coupon, allowed=allowed)
         except Refused as refused:
             self._ledger.refused(placement)
+            if refused.code == "coupon_used_up":
+                self._tally.outcomes[f"(used up: {self._coupon['coupon']})"] += 1
             raise Left("sold_out" if refused.code == "insufficient_stock" else refused.code) from None
         if isinstance(account, Guest):
             answers = [*map(account.take_order, answers)]
@@ -238,8 +243,8 @@ class Customer:
 
     def _payment(self, number: int) -> dict[str, Any]:
         """Return the body of a customer's payment. The first one has the number 0."""
-        if self._providers and number == 0:
-            return {"provider": self._chance.choice(self._providers), "return_url": "https://shop.example.com/back"}
+        if self._method and number == 0:
+            return {"provider": self._method["provider"], "return_url": "https://shop.example.com/back"}
         tokens: Sequence[str] = GOOD
         if number == 0 or self._happens(0.3):
             (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])
@@ -255,8 +260,9 @@ class Customer:
         path = "/v1/orders/{}/payments"
         allowed = ("order_state", "payment_in_progress", "unpaid_limit", "payment_method_unavailable")
         by = self._staff if is_manual else self._account
+        cannot_hold = ("unusable_value",) if is_manual and "provider" in body else ()
         try:
-            payment, *_ = await self._command(path, note.id, body=body, allowed=allowed, by=by)
+            payment, *_ = await self._command(path, note.id, body=body, allowed=(*allowed, *cannot_hold), by=by)
         except Refused as refused:
             raise Left(f"pay_{refused.code}") from None
         self._ledger.saw(note, known, ("payment", payment["attempt"]), payment["state"])
@@ -268,7 +274,7 @@ class Customer:
         for number in range(PAYMENTS_MAX):
             attempt, is_manual = 1, False
             if number or not has_begun:
-                is_manual = self._happens(0.25) and not self._providers
+                is_manual = self._happens(0.25) and (not self._method or self._method["flow"] == "redirect")
                 attempt = await self._begin_payment(note, number, is_manual)
             if self._happens(0.05):  # the customer does not wait, and tries another card
                 continue
@@ -295,7 +301,7 @@ class Customer:
 
     async def _at_the_bank(self, note: OrderNote, payment: Any, is_manual: bool) -> Any:
         """Approve or refuse the payment at the page of the bank. Returns the payment after that. Raises `Left`."""
-        if self._happens(0.1):
+        if self._happens(0.15):
             raise Left("left_at_the_bank")
         if self._happens(0.15):  # the customer closes the page, and tries another card
             return payment

@@ -3,6 +3,7 @@
 - An order that was acknowledged exists exactly once, and keeps its lines.
 - A state can only follow from an earlier one by the tables of `services/contracts/states.py`.
 - Captured and refunded amounts never decrease.
+- Money moves at the provider without the shop only if a tester announces it: `paid_late`, `refunds_failed`.
 - A request without an answer may have placed an order or not. But there is no order that nobody asked for.
 
 Two answers may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the answer is
@@ -44,7 +45,7 @@ Lines = tuple[tuple[str, int], ...]
 
 def _reachable(machine: StateMachine[Any, Any], without: StrEnum | None = None) -> dict[str, frozenset[str]]:
     """Return for each state the set of states that can follow, with the state itself. `without` is an event that
-    happens only if money moves at the provider without the shop. That never happens in a simulation."""
+    happens only if money moves at the provider without the shop. `Ledger.saw` allows that where it is announced."""
     following: dict[str, set[str]] = {}
     for transition in machine.transitions:
         if transition.event == without:
@@ -114,6 +115,10 @@ class Ledger:
         self._tally = tally
         self._unanswered: set[Placement] = set()
         self.orders: dict[int, OrderNote] = {}
+        self.paid_late: set[tuple[int, int]] = set()
+        """The payments whose money may arrive after they have ended, as order and attempt."""
+        self.refunds_failed: Counter[int] = Counter()
+        """For each order, the minor units of the refunds that may fail after they have succeeded."""
 
     # --- during the simulation ----------------------------------------------------------------------------------------
 
@@ -148,8 +153,8 @@ class Ledger:
         was = (note.id, note.number, note.lines, note.total, note.account.user_id)
         if same != was:
             self._violation("order_differs", f"order {note.id} is {same}, and was {was}")
-        for name in ("captured", "refunded"):
-            if body[name] < getattr(known, name):
+        for name, may_fall in (("captured", 0), ("refunded", self.refunds_failed[note.id])):
+            if body[name] < getattr(known, name) - may_fall:
                 self._violation("money_went_back", f"order {note.id}: {name} was {known}, and is {body[name]}")
         note.captured = max(note.captured, body["captured"])
         note.refunded = max(note.refunded, body["refunded"])
@@ -158,7 +163,8 @@ class Ledger:
         """Check the state of a part of an order. The first known state may be any."""
         reachable = _REACHABLE[fact[0]]
         before = known.states.get(fact)
-        if before is not None and state not in reachable[before]:
+        is_late = (fact[0], state) == ("payment", "captured") and (note.id, fact[1]) in self.paid_late
+        if before is not None and state not in reachable[before] and not is_late:
             self._violation("went_back", f"order {note.id}: {fact[0]} {fact[1]} was {before}, and is {state}")
         latest = note.states.get(fact)
         if latest is None or state in reachable[latest]:

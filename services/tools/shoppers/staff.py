@@ -77,6 +77,7 @@ class Staff:
         self._desk = desk
         self._chance = chance
         self._in_hand: set[int] = set()
+        self._owns_tables = False  # tables that somebody else has entered are never changed
 
     # --- products -----------------------------------------------------------------------------------------------------
 
@@ -86,6 +87,7 @@ class Staff:
         if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
             await self._account.ask("PUT", "/v1/invoicing", body=INVOICING)
             await self._account.ask("PUT", "/v1/price-tables", body=TABLES)
+            self._owns_tables = True
         for code in COUPONS:
             await self._put_coupon(code)
         for number, sku in enumerate(self._skus):
@@ -95,7 +97,7 @@ class Staff:
                 await self._adjust(sku, stock - level["on_hand"], "opening stock")
 
     async def run_stock(self, every_s: float) -> None:
-        """Restock products, remove broken pieces, and sometimes change a price or a coupon, until cancelled."""
+        """Restock products, remove broken pieces, and change some prices, coupons and tables, until cancelled."""
         while True:
             await asyncio.sleep(self._chance.expovariate(1.0) * every_s)
             await self._tried(self._tend(self._chance.choice(self._skus)))
@@ -110,6 +112,19 @@ class Staff:
             await self._put_product(sku, self._skus.index(sku))
         if self._happens(0.1):
             await self._put_coupon(self._chance.choice(COUPONS))
+        if self._owns_tables and self._happens(0.05):
+            await self._change_tables()
+
+    async def _change_tables(self) -> None:
+        """Change all rates of tax and all shipping costs, and choose between gross and net prices."""
+        more_tax, more_costs = self._chance.choice((-1500, 0, 1000)), self._chance.choice((0, 1, 100))
+        body = TABLES | {
+            "prices": self._chance.choice(("gross", "net")),
+            "tax_rates": [row | {"rate": row["rate"] + more_tax} for row in TABLES["tax_rates"]],
+            "shipping_rates": [row | {"price": row["price"] + more_costs} for row in TABLES["shipping_rates"]],
+        }
+        await self._account.ask("PUT", "/v1/price-tables", body=body)
+        self._tally.outcomes["(tables changed)"] += 1
 
     async def _put_coupon(self, code: str) -> None:
         body: dict[str, Any] = {"percent": self._chance.choice((5, 15, 33))}
@@ -316,7 +331,7 @@ class Staff:
 
     async def _attend(self, order: Any) -> None:
         details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
-        if "refund_by_hand" in details["attention_codes"]:
+        if {"refund_by_hand", "refund_failed"} & set(details["attention_codes"]):
             for action in await self._actions(order["id"], "settle_outside"):
                 path = "/v1/orders/{}/refunds/{}/settle-outside"
                 await self._change("refund", path, order["id"], action["number"], body={"note": "by transfer"})

@@ -1,0 +1,52 @@
+"""Two checks over the books of all providers together. The auditor compares each charge and each refund."""
+
+from __future__ import annotations
+
+import csv
+from collections import Counter
+from collections.abc import AsyncIterator, Container, Sequence
+from decimal import Decimal
+
+import kvstore
+from services.orders.invoices.export import export
+from services.orders.payments.provider import Books, ChargeEntry, RefundEntry
+from services.shared.store.ids import now_ms
+
+
+async def paid_twice(all_books: Sequence[Books], excused: Container[str] = ()) -> list[str]:
+    """Return the orders that were charged more than once, at one provider or at several. The charges with the ids
+    `excused` do not count. Raises `ProviderUnknown`."""
+    taken: Counter[str] = Counter()
+    for books in all_books:
+        async for entry in _charges(books):
+            taken[entry.key.partition(":")[0]] += entry.charge.captured > 0 and entry.charge.id not in excused
+    return [order for order, times in taken.items() if times > 1]
+
+
+async def sums(store: kvstore.Client, all_books: Sequence[Books]) -> dict[str, tuple[int, int]]:
+    """Return for each provider the cents that the shop has kept: by the export for the accountant, and by its own
+    books. No money may move meanwhile. Raises `ProviderUnknown`."""
+    rows = list(csv.DictReader((await export(store, 0, now_ms())).decode().splitlines()))
+    found = {}
+    for books in all_books:
+        exported = sum(Decimal(row["gross"]) for row in rows if row["provider"] in books.method.names_on_books)
+        taken = sum([one.charge.captured - one.charge.charged_back async for one in _charges(books)])
+        given = sum([one.amount async for one in _refunds(books) if one.status == "succeeded"])
+        found[books.method.name] = int(100 * exported), taken - given
+    return found
+
+
+async def _charges(books: Books) -> AsyncIterator[ChargeEntry]:
+    after = ""
+    while entries := await books.charges(after):
+        for entry in entries:
+            yield entry
+        after = entries[-1].charge.id
+
+
+async def _refunds(books: Books) -> AsyncIterator[RefundEntry]:
+    after = ""
+    while entries := await books.refunds(after):
+        for entry in entries:
+            yield entry
+        after = entries[-1].id
