@@ -4,9 +4,9 @@ Webhooks may be lost, and some providers send none for changes at their own desk
 them (`reconciliation_rules.py`).
 
 Two durable jobs never end. One goes through the confirmed orders, which are still to be shipped. The other one goes
-through the orders that ended in the last months: first the completed ones, then the cancelled ones. Each run reads one
-page of orders, and writes a job for each order's payment, as a webhook does. Then the job is due again: after a short
-pause, or at the end of a round, an hour after the round began.
+through the orders that ended in the last months: the completed, the cancelled, then the expired ones. Each run
+reads one page of orders, and writes a job for each order's payment, as a webhook does. Then the job is due again: after
+a short pause, or at the end of a round, an hour after the round began.
 
 So the number of requests to the provider has a limit, however many orders there are. With more orders, a round only
 takes longer. A provider that lists its events does not depend on that: see `changes.py`.
@@ -14,6 +14,7 @@ takes longer. A provider that lists its events does not depend on that: see `cha
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Final
 
 import kvstore
@@ -27,12 +28,14 @@ from services.shared.store.records import read_values
 from services.shared.work import jobs
 
 RECONCILE_JOB: Final = "reconcile"
-# The subjects of the two jobs. (Orders in other states have a payment in progress, or none. A payment in progress has
-# a job of its own.)
+# The subjects of the two jobs. (An order that waits for payment has a payment in progress, or none. A payment in
+# progress has a job of its own.)
 ROUNDS: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
 # After the orders of one state, the same round goes through those of another. A cancelled order needs it as well: a
 # chargeback may be won, and then the money belongs to the customer. Or the bank takes back money that was refunded.
-_THEN: Final = {OrderState.COMPLETED: OrderState.CANCELLED}
+# An order stays `cancelling` while staff owe a refund that has failed. An expired order may have got money late, and
+# its refund may fail later.
+_THEN: Final = dict(pairwise((OrderState.COMPLETED, OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED)))
 # Both rounds together ask for at most ten charges a second. Large providers allow one account ten times as many.
 PAGE: Final = 10
 PAUSE_MS: Final = 2_000

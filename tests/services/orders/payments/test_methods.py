@@ -14,11 +14,13 @@ from services.orders.catalogue.limits import Limits
 from services.orders.checkout import placement
 from services.orders.order.order_store import OrderStore
 from services.orders.order.unpaid_counts import UNPAID, UNPAID_CASH, UNPAID_CASH_MAX
+from services.orders.payments import reconciliation_rounds
 from services.orders.payments.adapters.by_hand import CASH_ORDERS
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.shared.store.ids import now_ms
 from services.tools.audit.run import audit
+from services.tools.sandbox_psp.webhooks import Webhooks
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
@@ -90,7 +92,9 @@ async def test_the_customer_pays_at_the_provider(paid: PaidShop, provider: str, 
     assert (await paid.get(path(order, "/payments/1")))[field] is None
 
 
-async def test_money_that_arrives_after_the_order_has_expired_goes_back(paid: PaidShop) -> None:
+async def test_money_that_arrives_after_the_order_has_expired_goes_back_or_staff_are_told(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     order, _ = await begun(paid, "sandbox_qr")
     await paid.end_time_to_pay(order)
     await paid.becomes(order, state="expired")
@@ -98,6 +102,12 @@ async def test_money_that_arrives_after_the_order_has_expired_goes_back(paid: Pa
     await paid.becomes(order, state="expired", captured=TOTAL, refunded=TOTAL)
     await codes_become(paid, order, "late_capture")
     assert await paid.stock_of("cup") == (100, 0, 0)
+    # The refund fails later, and its webhook is lost.
+    monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
+    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    await control(paid, f"refunds/{(await paid.books.refunds(''))[0].id}/fail")
+    await reconciliation_rounds.begin_rounds(store)
+    await codes_become(paid, order, "late_capture", "refund_failed")
 
 
 async def test_late_money_for_an_order_that_is_paid_is_shown_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
