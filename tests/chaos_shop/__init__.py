@@ -1,11 +1,11 @@
 """The whole shop under faults for some minutes: `make chaos-shop MINUTES=10`, or `python -m tests.chaos_shop --help`.
 
-Each service has a cluster of three nodes. There are two order services, one user service, two workers and the sandbox
-provider, which fails by chance in every way that it knows. Simulated shoppers (`services/tools/shoppers`) try to buy
+Each service has a cluster of three nodes. There are two order services, one user service, two workers, a mail server,
+a fake of Stripe and the sandbox provider. The last three fail by chance. Simulated shoppers try to buy
 more than there is, and others erase their accounts. Meanwhile processes of all kinds are killed (SIGKILL) and started
 again. The seed chooses them. Each service and each cluster is also down as a whole. Then the faults end. The campaign
 waits until all work is done, places more orders, and reads everything back that was acknowledged. The auditor checks
-both stores and the provider's books.
+both stores and each provider's books.
 
 | file | content |
 |---|---|
@@ -14,6 +14,10 @@ both stores and the provider's books.
 | `outages.py` | when a whole service or cluster is down, and what must go on meanwhile |
 | `leavers.py` | shoppers who end sessions and erase accounts, and the check that orders learns of each |
 | `provider.py` | controls the provider's failures, and counts them |
+| `stripe_server.py`, `stripe_adapter.py` | a Stripe that fails and forgets keys, and the shop's adapter for it |
+| `late_money.py` | money that arrives late, and refunds that fail later |
+| `books.py`, `mails.py` | the checks of all providers' books together, and of the mails |
+| `kinds.py` | counts each kind of sale and of trouble |
 | `campaign.py` | runs everything, and decides what a violation is |
 
 `tests/campaign.py` runs it, and writes `build/chaos-shop/report.md`. `tests/cluster/test_shop_under_kills.py`

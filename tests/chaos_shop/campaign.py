@@ -292,13 +292,17 @@ class ShopChaos(Campaign[Options]):
         self.say(f"{outage.name} is back. Meanwhile: {survived}")
 
     async def _mail_outage(self, mails: MailServer, lasts_s: float) -> None:
-        """Take the mail server down. The shop may be down too, so the outage lasts until a mail has met it."""
+        """Take the mail server down. The shop may be down too, so wait for a mail to meet the outage."""
         await asyncio.sleep(lasts_s / 2 - self.now())
         self.say("the mail server is down")
         mails.is_down = True
         await asyncio.sleep(_MAILS_DOWN * lasts_s)
-        while not mails.turned_away and self.now() < lasts_s:
-            await asyncio.sleep(_MAILS_DOWN * lasts_s)
+
+        async def was_met() -> bool:
+            return mails.turned_away > 0
+
+        with suppress(AssertionError):  # then the report says that this kind never happened
+            await until(was_met, lasts_s / 2, "a mail meets the server that is down", poll_s=0.25)
         mails.is_down = False
         self.say(f"the mail server is back. It has turned {mails.turned_away} mails away")
 

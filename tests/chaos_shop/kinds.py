@@ -29,6 +29,7 @@ _OUTCOMES: Final = {
     "a coupon is refused: its limit for a customer": f"(used up: {COUPON_TWICE})",
     "staff change the tables of tax and shipping": "(tables changed)",
     "the total changes between quote and order": "total_changed",
+    "a transfer arrives after its order was cancelled": "transferred_too_late",
 }
 
 

@@ -15,6 +15,7 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.sandbox_psp.failures import Failure
 from services.tools.shoppers.command import ShoppersReport
+from tests.chaos_shop.books import paid_twice
 from tests.chaos_shop.campaign import Options, ShopChaos, Statistics, under_way
 from tests.chaos_shop.outages import OUTAGES, Survived
 from tests.chaos_shop.provider import RATES, ProviderControl
@@ -45,6 +46,7 @@ def finished(**changes: Any) -> ShopChaos:
         "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
         "outages": survived(5), "ends_arrived": {"erasures": 100, "ended sessions": 100},
         "shoppers": shoppers(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
+        "kinds": {"an invoice": 1}, "sums": {"stripe": (100, 100)},
     }  # fmt: skip
     campaign.figures = Statistics(**{**fields, **changes})
     return campaign
@@ -68,6 +70,8 @@ def test_a_good_campaign() -> None:
         ({"outages": survived(5)[1:]}, "sales go on while the service users is down"),
         ({"ends_missing": 1}, "each erasure and each ended session arrives"),
         ({"ends_arrived": {"ended sessions": 100}}, "each erasure and each ended session arrives"),
+        ({"kinds": {"an invoice": 1, "a credit note": 0}}, "each kind happens"),
+        ({"sums": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the sums of the export"),
         ({"confirmed_after": 49}, "50 orders confirmed"),
     ],
 )
@@ -124,7 +128,7 @@ async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_
             if captured:
                 key = request_key(order, attempt, Operation.CAPTURE)
                 await psp.provider.capture(Capture(key=key, amount=1000, currency="EUR", charge=done.charge.id))
-        assert await control.paid_twice() == ["3"]
+        assert await paid_twice([control.books]) == ["3"]
 
 
 async def test_failures_are_counted_over_restarts_of_the_provider(tmp_path: Path) -> None:

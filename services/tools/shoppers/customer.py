@@ -293,11 +293,19 @@ class Customer:
         raise Left("payment_failed")
 
     async def _transfer(self, note: OrderNote, payment: Any) -> Any:
-        """Transfer the money, which staff see at once. Returns the payment after that."""
+        """Transfer the money, which staff see at once. Returns the payment after that. Raises `Left`."""
         if self._happens(0.15):  # the customer would rather use a card
             return payment
+        is_late = self._happens(0.2)
+        if is_late:  # the customer cancels while the money is on its way
+            await self._cancel(note, "")
+            await self._until_paid(note, payment["attempt"], False, beyond="requires_action")
+            self._ledger.paid_late.add((note.id, payment["attempt"]))
         path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": payment["amount"], "reference": "statement 1"}
-        return (await self._command(path, note.id, payment["attempt"], body=body, by=self._staff))[0]
+        marked, *_ = await self._command(path, note.id, payment["attempt"], body=body, by=self._staff)
+        if is_late:
+            raise Left("transferred_too_late")
+        return marked
 
     async def _at_the_bank(self, note: OrderNote, payment: Any, is_manual: bool) -> Any:
         """Approve or refuse the payment at the page of the bank. Returns the payment after that. Raises `Left`."""

@@ -3,7 +3,7 @@
 - An order that was acknowledged exists exactly once, and keeps its lines.
 - A state can only follow from an earlier one by the tables of `services/contracts/states.py`.
 - Captured and refunded amounts never decrease.
-- Money moves at the provider without the shop only if a tester announces it: `paid_late`, `refunds_failed`.
+- Money moves at the provider without the shop only if that is announced: `paid_late`, `refunds_failed`.
 - A request without an answer may have placed an order or not. But there is no order that nobody asked for.
 
 Two answers may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the answer is

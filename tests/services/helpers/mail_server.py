@@ -20,7 +20,7 @@ PASSWORD = "se/cr?et#%@é"
 class MailServer:
     """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each mail.
     `logins` has each password that it was sent, and whether that was with TLS. Only `PASSWORD` is right.
-    While it `is_down`, it breaks the connection in the middle of each mail, and counts that in `turned_away`."""
+    While it `is_down`, it breaks all connections in the middle of each mail, and counts that in `turned_away`."""
 
     def __init__(self) -> None:
         self.mails: list[tuple[list[str], EmailMessage]] = []
@@ -65,10 +65,10 @@ class MailServer:
         self.logins.append((given.password.decode(), server.transport.get_extra_info("ssl_object") is not None))
         return AuthResult(success=given.password.decode() == PASSWORD, handled=False)
 
-    async def handle_RCPT(self, smtp: SMTP, _: Session, envelope: Envelope, address: str, __: list[str]) -> str:
-        if self.is_down and isinstance(smtp.transport, asyncio.WriteTransport):
+    async def handle_RCPT(self, _: SMTP, __: Session, envelope: Envelope, address: str, ___: list[str]) -> str:
+        if self.is_down:
             self.turned_away += 1
-            smtp.transport.abort()
+            self.hang_up()
             return "421 down"
         answer = self.answer()
         if answer == TAKEN:
