@@ -159,6 +159,7 @@ def _reason_codes() -> Iterator[str]:
     yield from (
         job_handlers.VOID_REFUSED,
         job_handlers.PROVIDER_REFUSED,
+        job_handlers.KEY_REUSED,
         mailers.MAILER_FAILED,
         mailers.MAIL_REFUSED,
         mailers.TEMPLATE_FAILED,
