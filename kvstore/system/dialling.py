@@ -76,13 +76,15 @@ class Dialler:
         try:
             async with asyncio.timeout(timeout_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
                 connected = await self._first_connected(addresses)
-                await self._loop.create_connection(factory, sock=connected)
-                if not isinstance(self._loop, asyncio.BaseEventLoop):
-                    # uvloop closes the descriptor itself, but Python's socket object still has its number. Without
-                    # this, the object would close that number again, when it may belong to another connection.
-                    connected.detach()
         except TimeoutError as error:
             raise TimeoutError(errno.ETIMEDOUT, f"no answer within {timeout_s:g} s") from error
+        # This waits for no peer, and must have no timeout: if it is cancelled after `connection_made`, uvloop closes
+        # the connection without `connection_lost`.
+        await self._loop.create_connection(factory, sock=connected)
+        if not isinstance(self._loop, asyncio.BaseEventLoop):
+            # uvloop closes the descriptor itself, but Python's socket object still has its number. Without
+            # this, the object would close that number again, when it may belong to another connection.
+            connected.detach()
 
     async def _first_connected(self, addresses: Sequence[AddressInfo]) -> socket.socket:
         """Return a socket that is connected to one of the addresses. Raises the last OSError if all fail."""

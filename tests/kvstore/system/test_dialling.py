@@ -8,6 +8,7 @@ import errno
 import gc
 import socket
 import threading
+import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
@@ -245,3 +246,24 @@ def test_a_connection_that_is_ended_as_it_begins_leaves_no_socket_behind(on_uvlo
             assert not [str(one.message) for one in caught]
 
     run(main, on_uvloop=on_uvloop)
+
+
+def test_the_timeout_never_ends_a_connection_that_its_protocol_has_got() -> None:
+    """uvloop would close it without `connection_lost`, and a client would never connect to that node again."""
+    transports: list[asyncio.BaseTransport] = []
+
+    class Busy(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            transports.append(transport)
+            time.sleep(0.3)  # the process gets no processor, and the time runs out
+
+    async def connect(port: int) -> None:
+        try:
+            await Dialler(asyncio.get_running_loop()).connect(Busy, "127.0.0.1", port, 0.25)
+        except TimeoutError:  # on a busy machine, the time may be over before there is a connection
+            assert not transports
+        else:
+            transports[0].close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        uvloop.run(connect(listener.getsockname()[1]))
