@@ -362,7 +362,7 @@ class PaymentEndpoints:
         {200: RefundBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.REQUIRED,
         problems=("order_state",),
     )
     async def mark_refund_failed(self, call: Call, id: Id, number: Number, body: FailureInput) -> Answer:
