@@ -32,8 +32,9 @@ async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, li
         wanted[order.number, OrderMail.PAID] = int(bool(order.captured and order.shipments))
         wanted[order.number, OrderMail.SHIPPED] = order.shipments
         wanted[order.number, OrderMail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
+        # If staff have sent the money since, this mail may be left out.
         wanted[order.number, OrderMail.REFUND_FAILED] = sum(
-            bool(one.provider_id) and one.state is not RefundState.SUCCEEDED for one in refunds
+            bool(one.provider_id) and one.state is RefundState.FAILED for one in refunds
         )
     got = Counter({str(message["Message-ID"]): str(message["Subject"]) for _, message in server.mails}.values())
     lost = [
