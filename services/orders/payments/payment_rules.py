@@ -45,7 +45,7 @@ from services.orders.payments.provider import (
     next_request_key,
     request_key,
 )
-from services.orders.payments.refund_parts import NO_PURPOSE, Purpose, Refunded, overpaid
+from services.orders.payments.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_pieces, overpaid
 from services.shared.problems import Problem, field_problem
 
 # A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
@@ -422,6 +422,9 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
     if not refunded.allows(purpose):
         raise Problem("order_state", "Another refund has given the money for the same goods back")
+    if may_mean_missed_pieces(draft, failed):
+        detail = "Pieces of this refund did not arrive: cancel them, which refunds them. Refund other pieces anew"
+        raise Problem("order_state", detail)
     shipping, by_rate = refunded.split(failed.amount, purpose)  # other refunds may have changed what is left
     count_refunded(draft, payment.attempt, failed.amount)
     settled = draft.put(failed, state=state, note=note, shipping=shipping, by_rate=by_rate)

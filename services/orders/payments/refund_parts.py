@@ -7,7 +7,8 @@ are refunded. If the lamp comes back, 70 are refunded.
 - An amount for a line counts for those of its pieces that are cancelled or come back first.
 - A refund of pieces counts first for those that were on their way, and then do not arrive.
 - While pieces that did not arrive wait for a decision, no piece of their line is refunded. Such a refund could mean a
-  lost piece, and its cancellation would pay for it again.
+  lost piece, and its cancellation would pay for it again. For the same reason, a failed refund of pieces is not
+  settled outside if their parcel went missing and it has not counted for that.
 - A refund of the shop that names nothing is goodwill. It counts for no goods.
 - Nobody knows what a chargeback or a refund at the provider was for. It counts for any goods that go first.
 - Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.
@@ -26,9 +27,9 @@ from msgspec.structs import replace
 
 from services.contracts.orders import RefundLine, RefundOrigin
 from services.contracts.prices import Taxed, by_rate, first_pieces, part_of, spread, whole_line
-from services.contracts.states import RefundState
+from services.contracts.states import RefundState, ShipmentState
 from services.orders.order.draft import Draft
-from services.orders.order.records import OrderLine
+from services.orders.order.records import OrderLine, Refund
 
 
 class Purpose(Struct, frozen=True):
@@ -170,6 +171,23 @@ def overpaid(draft: Draft) -> int:
     """Return `Refunded.overpaid`. The usual order has no piece that is gone, and needs no sums."""
     is_any_gone = any(line.cancelled or line.returned for line in draft.order.lines)
     return Refunded(draft).overpaid() if is_any_gone else 0
+
+
+def may_mean_missed_pieces(draft: Draft, failed: Refund) -> bool:
+    """Return whether a failed refund names pieces that were on their way, did not arrive, and do not count as refunded.
+    Those are shipped again, or their cancellation pays for them."""
+    if failed.return_number:
+        return False
+    missed = {
+        item.sku
+        for one in draft.shipments.values()
+        if one.created_ms <= failed.created_ms <= one.updated_ms
+        for item in (one.missing if one.state in (ShipmentState.SHIPPED, ShipmentState.DELIVERED) else one.lines)
+    }
+    named = {one.sku for one in failed.lines if one.quantity and not one.is_cancelled}
+    paid = Refunded(draft).pieces_since(0)
+    lines = (line for line in draft.order.lines if line.sku in missed & named)
+    return any(line.refunded_open + line.refunded_cancelled <= paid[line.sku] for line in lines)
 
 
 def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:

@@ -223,3 +223,30 @@ def test_a_chargeback_gives_back_no_tax_of_goods_that_were_never_charged() -> No
         rules.money_moves_without_us(10000, "charge back")
         rules.work_off()
         assert given_back(rules) == (whole_line(rules.order.lines[0]),)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "fail lose settle cancel",
+        "fail lose cancel settle",
+        "lose fail settle cancel",
+        "lose fail cancel settle",
+        "lose cancel fail settle",
+        "fail settle lose cancel",
+    ],
+)
+def test_a_lost_piece_whose_refund_has_failed_is_paid_once(steps: str) -> None:
+    with sold([Item(1000, 2, 0)]) as rules:
+        rules.ship("cup", 2)
+        rules.refund_line("cup", 1)
+        rules.work_off()
+        do = {
+            "fail": partial(rules.a_refund_fails_later, 1),
+            "lose": partial(lose, rules, 1, 1),
+            "settle": partial(rules.settle_outside, 1),
+            "cancel": partial(rules.cancel_line, "cup", 1),
+        }
+        for step in steps.split():
+            do[step]()
+        assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
