@@ -240,3 +240,25 @@ async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> Non
     assert "You still have" in (await customer.open("/account/data")).text()
     await (await customer.put_into_cart("cup")).open("/checkout")
     assert "Store credit" not in customer.text()
+
+
+async def test_staff_write_off_cash_and_withdraw_the_link_of_a_guest(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    order = await paid.placed()
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
+    await paid.payment_becomes(order, "authorised")
+    await (await staff.open(f"/staff/orders/{order['id']}")).submit("ship", PARCEL)
+    assert not staff.forms() & {"write-off", "withdraw-link"}
+    await staff.submit("deliver-1")
+    await staff.submit("write-off", {"reason": "never paid"})
+    await paid.becomes(order, state="cancelled", cancel_reason="never paid")
+
+    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    await guest.submit("order", {**ADDRESS, "email": "zoe@example.com", "way": "sandbox:tok_ok"})
+    await guest.waits_for("Paid €12.50", "#sums")
+    path, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
+    stranger = await pages.guest()
+    assert "Bell Yard" in (await stranger.open(link)).html
+    await (await staff.open(f"/staff{path}")).submit("withdraw-link")
+    for address in (path, link):
+        assert "Bell Yard" not in (await stranger.open(address)).html
