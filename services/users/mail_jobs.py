@@ -18,7 +18,9 @@ that harmless:
 - A mail has nothing that a user has written: see `Mail`.
 - Each mailbox gets only some. Requests for further tokens are refused (`MAIL_ACCOUNT`). Further notices are dropped
   (`MAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
-  dropped: no stranger can cause them, and a thief must not be able to hide them behind others.
+  dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Requests for a
+  new password count by address. So the worker limits those to all unverified `ada+…@` together: anybody can register
+  many of them.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ from services.users.records import (
     secured_key,
     user_key,
 )
-from services.users.throttle import MAIL_NOTICE, AttemptCounter, Throttle, mailbox_name
+from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_name
 
 KIND: Final = "users.mail"
 
@@ -147,11 +149,15 @@ class Mailing:
         """Count a notice, and return whether the mailbox may still get it."""
         if mail.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
             return True
+        return await self._has_room(MAIL_NOTICE, mail.to, mail.kind, mail.id)
+
+    async def _has_room(self, rule: Rule, to: str, kind: str, mail_id: str) -> bool:
+        """Count a mail by `rule`, and return whether the mailbox of `to` may still get it."""
         try:
-            counter = AttemptCounter(MAIL_NOTICE, await mailbox_name(self._store, mail.to))
+            counter = AttemptCounter(rule, await mailbox_name(self._store, to))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
-            log.warning("a notice was dropped, because its mailbox has got too many", kind=mail.kind, mail=mail.id)
+            log.warning("a mail was dropped, because its mailbox has got too many", kind=kind, mail=mail_id)
             return False
         return True
 
@@ -176,6 +182,9 @@ class Mailing:
         if address is None:
             # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
             log.error("the account's email is not valid, so no mail is sent", kind=purpose, user=user_id)
+            return None
+        is_limited = purpose == RESET and "+" in address and not user.is_email_verified and job.attempt == 0
+        if is_limited and not await self._has_room(MAIL_ACCOUNT, address, RESET, job.subject):
             return None
         values = {}
         if purpose in _PAGES:

@@ -70,6 +70,7 @@ from services.users.throttle import (
     account_name,
     address_name,
     mailbox_name,
+    reset_name,
 )
 
 _LEASE_FILLS_S: Final = 1800.0
@@ -104,7 +105,7 @@ class Recovery:
     async def ask_for_reset(self, email: str, origin: Origin) -> None:
         """Ask a worker to mail a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
         email."""
-        await self._throttle_mail(origin, await mailbox_name(self._store, email))
+        await self._throttle_mail(origin, await reset_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
         secured = revision_of(await self._store.get(secured_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)

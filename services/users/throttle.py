@@ -156,6 +156,7 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
     for counter in (
         AttemptCounter(SIGN_IN_ACCOUNT, name),
         AttemptCounter(SECOND_FACTOR, str(user_id)),
+        AttemptCounter(MAIL_ACCOUNT, await reset_name(store, email)),
         AttemptCounter(MAIL_ACCOUNT, mailbox),
         AttemptCounter(MAIL_ACCOUNT, f"to-{mailbox}"),
         AttemptCounter(MAIL_ACCOUNT, f"user-{user_id}"),
@@ -170,6 +171,12 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
 async def account_name(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym of an email that names the account in counters. The account need not exist."""
     return await personal_data(store, Service.USERS).pseudonym(email)
+
+
+async def reset_name(store: kvstore.Client, email: str) -> str:
+    """Return the name by which requests for a new password count. Each address has its own: a request for another
+    `ada+…@` brings the account `ada+shop@` no token, so it must not use up hers."""
+    return f"reset-{await account_name(store, index_name(email))}"
 
 
 async def mailbox_name(store: kvstore.Client, email: str) -> str:

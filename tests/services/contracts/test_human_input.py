@@ -89,12 +89,11 @@ async def test_one_mailbox_has_one_account_however_its_domain_is_written(shop: S
 
 async def test_mails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
     people = [await shop.register() for _ in range(MAIL_ACCOUNT.free + 2)]
-    for ask, headers in (("/v1/password-resets", {}), ("/v1/users/me/email", None)):
-        statuses = []
-        for number, person in enumerate(people):
-            body = {"email": f"victim+{number}@example.com"} | ({} if headers is not None else {"password": PASSWORD})
-            statuses.append((await shop.users.post(ask, json=body, headers=headers or person.at_users)).status)
-        assert statuses == [202] * (MAIL_ACCOUNT.free + 1) + [429]
+    statuses = []
+    for number, person in enumerate(people):
+        body = {"email": f"victim+{number}@example.com", "password": PASSWORD}
+        statuses.append((await shop.users.post("/v1/users/me/email", json=body, headers=person.at_users)).status)
+    assert statuses == [202] * (MAIL_ACCOUNT.free + 1) + [429]
 
 
 @pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])

@@ -8,7 +8,7 @@ from services.contracts.emails import email_or_none
 from services.users.mail_jobs import NOTICE_PASSWORD, mail_job
 from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE
 from tests.services.helpers.shop import PASSWORD, Shop
-from tests.services.users.test_recovery import ask_reset, no_jobs
+from tests.services.users.test_recovery import ask_reset, complete, mailed_token, no_jobs
 
 
 async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:
@@ -45,6 +45,21 @@ async def test_a_stranger_cannot_use_up_the_mails_of_an_account(shop: Shop) -> N
     assert [(await ask_reset(shop, invented)).status for _ in range(MAIL_ACCOUNT.free + 2)][-1] == 429
     assert (await ask_reset(shop, ada.email)).status == 202
     assert (await shop.outbox.next("password-reset")).to == ada.email
+
+
+async def test_accounts_with_other_tags_get_few_mails_and_leave_a_verified_one_its_own(shop: Shop) -> None:
+    own, *others = [f"ada+{number}@example.com" for number in range(MAIL_ACCOUNT.free + 4)]
+    for email in (own, *others):
+        body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
+        assert (await shop.users.post("/v1/users", json=body)).status == 201
+    assert (await complete(shop, await mailed_token(shop, own))).ok  # this verifies the address
+    for email in others:
+        assert (await ask_reset(shop, email)).status == 202
+        assert await no_jobs(shop.store)
+    assert sum(mail.kind == "password-reset" for mail in shop.outbox.mails) == MAIL_ACCOUNT.free
+
+    shop.outbox.mails.clear()
+    assert await mailed_token(shop, own)
 
 
 @pytest.mark.parametrize(
