@@ -34,7 +34,7 @@ from tests.cluster.harness import until
 
 REFUNDS: Final = b"orders/refund/"
 _PAID_LATE: Final = 0.7  # the share of the closed pages
-_FAILS_LATER: Final = {"sandbox": 0.15, "stripe": 0.4}  # the share of the refunds. Stripe has fewer of them
+_FAILS_LATER: Final = {"sandbox": 0.15, "stripe": 0.6}  # the share of the refunds. Stripe has fewer of them
 _AFTER_S: Final = 3.0  # at most this long after the result, so that the order may still be changing
 _WATCH_AGAIN_S: Final = 0.5
 _QUEUE: Final = jobs.queue_of(Service.ORDERS)

@@ -74,7 +74,8 @@ class FailingStripe(FakeStripe):
                 await asyncio.gather(*self.deliveries, return_exceptions=True)
 
     def _happens(self, failure: str) -> bool:
-        happens = self._chance.random() < self.rates.get(failure, 0.0)
+        """Each failure takes its first occasion, so that no campaign misses it by chance."""
+        happens = failure in self.rates and (not self.counts[failure] or self._chance.random() < self.rates[failure])
         self.counts[failure] += happens
         return happens
 

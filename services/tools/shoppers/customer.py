@@ -296,7 +296,7 @@ class Customer:
         """Transfer the money, which staff see at once. Returns the payment after that. Raises `Left`."""
         if self._happens(0.15):  # the customer would rather use a card
             return payment
-        is_late = self._happens(0.2)
+        is_late = self._happens(0.3)
         if is_late:  # the customer cancels while the money is on its way
             await self._cancel(note, "")
             await self._until_paid(note, payment["attempt"], False, beyond="requires_action")
