@@ -55,6 +55,7 @@ from services.orders.order.records import (
 )
 from services.orders.payments.api import WaitQuery
 from services.orders.payments.methods import PaymentMethods
+from services.orders.payments.payment_rules import attend
 from services.orders.payments.results import PaymentResults
 from services.orders.prices.pricing import Asker
 from services.orders.staff.notes import forget_notes
@@ -455,8 +456,9 @@ class OrderEndpoints:
         """Mark an order as attended
 
         This removes all codes for which staff have to look at the order, also a code that came a moment ago.
+        Only `refund_by_hand` stays, until the refund is marked as paid.
         """
-        return await self._orders.change(call.command, call.caller, id, Draft.mark_attended)
+        return await self._orders.change(call.command, call.caller, id, attend)
 
     @post(
         "/v1/orders/{id}/attended/{code}",
@@ -464,13 +466,14 @@ class OrderEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.OFFERED,
+        problems=("order_state",),
     )
     async def attend_order_code(self, call: Call, id: Id, code: AttentionCode) -> Answer:
         """Remove one code for which an order needs attention
 
         The other codes stay. If the order does not have this code, nothing changes.
         """
-        return await self._orders.change(call.command, call.caller, id, Draft.mark_attended, code)
+        return await self._orders.change(call.command, call.caller, id, attend, code)
 
     @get("/v1/orders/{id}/events", {200: Page[EventBody]}, access=Access.SIGNED_IN)
     async def list_events(self, call: Call, id: Id, query: PageQuery) -> web.Response:

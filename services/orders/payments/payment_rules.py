@@ -402,6 +402,16 @@ def leave_to_staff(draft: Draft, number: int) -> None:
         draft.want_attention(REFUND_BY_HAND)
 
 
+def attend(draft: Draft, *codes: str) -> None:
+    """Remove the codes that staff have dealt with, or all codes if none is given. The reminder of a refund stays until
+    staff have sent its money. Raises `Problem` `order_state` if `codes` has this reminder."""
+    is_owed = any(waits_for_staff(draft, one) for one in draft.refunds.values())
+    if is_owed and REFUND_BY_HAND in codes:
+        raise Problem("order_state", "The customer still waits for a refund: send it, and mark the refund as paid")
+    if done := codes or [code for code in draft.order.attention_codes if not (is_owed and code == REFUND_BY_HAND)]:
+        draft.mark_attended(*done)
+
+
 def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     """Staff gave the money of a refund back by other means: by transfer, or in cash. The refund has failed, or belongs
     to a payment that staff marked as paid. Raises `Problem`: `not_found`, `order_state`."""

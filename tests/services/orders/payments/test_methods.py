@@ -150,6 +150,9 @@ async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidSho
 
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
     await codes_become(paid, order, "refund_by_hand")
+    await problem(await paid.say(paid.staff, path(order, "/attended/refund_by_hand"), None), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/attended"), None)
+    await codes_become(paid, order, "refund_by_hand")
     await paid.becomes(order, state="cancelling", refunded=0)
     await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "sent on Monday"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL)
