@@ -35,6 +35,8 @@ _NOT_OF_SCHEMAS |= {
     "needs_home", "needs_home_tax", "taxed_export", "rate_twice", "percent_or_amount", "needs_currency",
     "ends_too_early", "invalid_moment",
 }  # fmt: skip
+# Only staff have to send If-Match here. The document says so in words, because no schema knows who asks.
+_NEEDS_MATCH_FROM_STAFF = "POST /v1/orders/{id}/cancel"
 _IF_MATCH = re.compile(IF_MATCH_PATTERN)
 
 
@@ -50,6 +52,8 @@ def what_the_document_allows_is_not_malformed(
         return None
     problem = json.loads(response.content)
     if any(error["code"] in _NOT_OF_SCHEMAS for error in problem["errors"]):
+        return None
+    if problem["code"] == "precondition_required" and case.operation.label == _NEEDS_MATCH_FROM_STAFF:
         return None
     assert problem["code"] not in _OF_FORM, f"allowed by the document, but refused: {problem['detail']}"
     return None
