@@ -198,10 +198,12 @@ def less(whole: Iterable[Taxed], taken: Iterable[Taxed]) -> tuple[Taxed, ...]:
 
 def taken_from(left: Sequence[Taxed], amount: int, named: Iterable[Taxed] = ()) -> tuple[Taxed, ...]:
     """Return `amount` by tax rate, as a part of `left`. It has `named` as far as that is left at each rate. The rest is
-    spread over all rates."""
+    spread over all rates. If a provider took more than the order costs, that excess goes back without tax."""
     most = {part.rate: part for part in left}
     parts = [_within(part, most[part.rate]) for part in by_rate(named) if part.rate in most]
-    parts += _spread_over(less(left, parts), amount - sum(part.gross for part in parts))
+    excess = max(0, amount - sum(part.gross for part in left))
+    parts += _spread_over(less(left, parts), amount - excess - sum(part.gross for part in parts))
+    parts.append(Taxed(0, excess, 0, excess))
     return by_rate(part for part in parts if part.gross)
 
 

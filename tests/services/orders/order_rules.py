@@ -570,6 +570,7 @@ class OrderRules(RuleBasedStateMachine):
         found = self.full_order()
         payment, refund = found.payments.get(attempt), found.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
+        hold = self.bank.charge(Account("ch-x", "authorised", 9))
         answer, expected = [
             (lambda draft: payment_rules.hold_lost(draft, attempt), {"authorised", "capturing"}),
             (
@@ -577,7 +578,7 @@ class OrderRules(RuleBasedStateMachine):
                 {"authorising", "unknown"},
             ),
             (
-                lambda draft: payment_rules.authorised(draft, attempt, charge),
+                lambda draft: payment_rules.authorised(draft, attempt, hold),
                 {"authorising", "unknown", "requires_action"},
             ),
             (

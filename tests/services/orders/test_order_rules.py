@@ -11,10 +11,12 @@ from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import run_state_machine_as_test
 
 from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.prices import Taxed
 from services.contracts.states import OrderState
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order.draft import Draft
 from services.orders.payments import payment_rules
+from services.orders.payments.refund_parts import taken_from
 from tests.length import length
 from tests.services.orders.order_rules import ADDRESS, OrderRules
 
@@ -26,6 +28,7 @@ def run_rules(examples: int = 150) -> None:
             max_examples=examples,
             stateful_step_count=40,
             deadline=None,
+            derandomize=length(short=True, long=False),  # `make test-long` searches for new cases
             suppress_health_check=list(HealthCheck),
         ),
     )
@@ -411,3 +414,7 @@ def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: O
         rules.money_moves_without_us(6, how)  # this look finds nothing new
         rules.work_off()
         assert not rules.order.attention_codes
+
+
+def test_money_beyond_the_price_goes_back_without_tax() -> None:
+    assert taken_from([Taxed(1900, 100, 19, 119)], 120) == (Taxed(1900, 100, 19, 119), Taxed(0, 1, 0, 1))
