@@ -17,6 +17,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 8 | the right to append only; the operation `Append`; a recovery skips revisions and ids of leases |
 | 9 | the cluster knows the time of its last backup |
 | | a time to live in `Put` and `Append` |
+| 10 | Redis commands know the version of their entry |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -30,7 +31,7 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 9
+VERSION = 10
 OLDEST = 6
 UNAGREED = 1
 WITH_SHARES = 7
@@ -39,6 +40,7 @@ WITH_REVOCATION = 7
 WITH_APPEND = 8
 WITH_BACKUP_NOTES = 9
 WITH_TTL = 9
+WITH_REDIS_LOAD = 10
 _SINCE: dict[type, int] = {
     model.RevokeCertificates: WITH_REVOCATION,
     model.SetAppendAccess: WITH_APPEND,

@@ -17,6 +17,7 @@ from typing import TypeVar, cast
 import msgspec
 from msgspec import Struct
 
+from kvstore.protocol import versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.errors import CommandError, wrong_type
@@ -147,8 +148,8 @@ class Shared:
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
     - `selected`: the database that the next command uses.
-    - `keeps_limits`: false if the version of the log entry is below `versions.WITH_WORK`. All messages are then one
-      record, of any size, and `portion` does not look at sizes.
+    - `rules`: the version of the log entry. Below `versions.WITH_WORK`, all messages are one record, of any size, and
+      `portion` does not look at sizes.
     """
 
     __slots__ = (
@@ -156,11 +157,11 @@ class Shared:
         "_databases",
         "_events",
         "committed_ms",
-        "keeps_limits",
         "lives_from_ms",
         "messages",
         "now_ms",
         "root",
+        "rules",
         "seed",
         "selected",
         "view",
@@ -174,7 +175,7 @@ class Shared:
         self.committed_ms = committed_ms
         self.writes = writes
         self.seed = seed
-        self.keeps_limits = True
+        self.rules = versions.VERSION
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.messages: list[tuple[bytes, bytes]] = []
@@ -217,7 +218,7 @@ class Shared:
         taken, size_bytes = [], 0
         for item in islice(items, most):
             taken.append(item)
-            if self.keeps_limits and (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
+            if self.rules >= versions.WITH_WORK and (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
                 return taken, True
         return taken, len(taken) == most
 
@@ -231,7 +232,8 @@ class Shared:
         for database in self._databases.values():
             database.save()
         if self.messages:
-            for number, part in enumerate(_parts(self.messages) if self.keeps_limits else [self.messages]):
+            parts = _parts(self.messages) if self.rules >= versions.WITH_WORK else [self.messages]
+            for number, part in enumerate(parts):
                 self.view.put(self.root + MESSAGES + (b"/%d" % number if number else b""), _encode(part))
 
 

@@ -152,7 +152,7 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
             return answers.CHANGED
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.lives_from_ms = max(now_ms, moment.now_ms)
-    shared.keeps_limits = view.rules >= versions.WITH_WORK
+    shared.rules = view.rules
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
