@@ -87,7 +87,7 @@ class Backend:
         self.sandboxes.close()
         for store in (self.own, *self._stores.values()):
             await store.client.close()
-        await asyncio.to_thread(self.sandboxes.threads.shutdown)  # the loop has to answer their last questions
+        await asyncio.sleep(0)  # the loop closes the sockets of the sandboxes in its next turn
 
     async def authenticate(self, name: str, secret: str, host: str) -> Store:
         """Return the store for the clients with this access key. `host` is the address of the client. Raises `KvError`

@@ -195,10 +195,8 @@ class Runner:
                 if left_s < LEFT_MIN_S:
                     return Failed(_LATE)
                 slow = loop.call_later(_SLOW_S, self._step_aside, asyncio.current_task())
-                ask = partial(self._ask, loop, until)
                 try:
-                    threads = self._sandboxes.threads
-                    outcome = await loop.run_in_executor(threads, sandbox.run, task, ask, min(limit_s, left_s))
+                    outcome = await sandbox.run(task, partial(self._answer, until=until), min(limit_s, left_s))
                 finally:
                     slow.cancel()
         except KvError as failure:
@@ -206,13 +204,9 @@ class Runner:
         # If others have taken most of its time, it is not the fault of the script, and the client may try again.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
-    def _ask(self, loop: asyncio.AbstractEventLoop, until: float, question: Question) -> bytes:
-        """Return the answer to a question of a sandbox. Runs in its thread."""
-        return asyncio.run_coroutine_threadsafe(self._answer(question, until), loop).result()
-
     async def _answer(self, question: Question, until: float) -> bytes:
         if question.kind == "store":
-            block = Block(question.database, 3, (tuple(question.args),))
+            block = Block(question.database, 3, tuple(map(tuple, question.commands)))
             return (await self._store.ask(block, writes=False, until=until))[0]
         if question.kind == "name":
             return self._cursors.to_name(self._store.caller, question.args[0])

@@ -31,7 +31,8 @@ from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_al
 from kvstore.redis.run import run_one
 from kvstore.work import TooMuchWork
 
-_EVAL = {b"EVAL": False, b"EVAL_RO": True}
+EVAL = {b"EVAL": False, b"EVAL_RO": True}
+"""The commands that bring the text of a script, and whether they only read."""
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
@@ -68,7 +69,7 @@ class Question(Struct, array_like=True, tag=3):
 
     | `kind` | the answer |
     |---|---|
-    | `store` | what the store answers to the command `args`, which only reads |
+    | `store` | what the store answers to the block of `commands`, which only read |
     | `libraries` | the packed libraries, or the bytes of an error |
     | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`) |
     """
@@ -76,6 +77,7 @@ class Question(Struct, array_like=True, tag=3):
     kind: Literal["store", "libraries", "name", "number"]
     args: Command = []
     database: int = 0
+    commands: Sequence[Command] = ()
 
 
 class Done(Struct, array_like=True, tag=4):
@@ -187,12 +189,12 @@ class _Runner:
         call: Call = partial(self._call, shared)
         if name in (b"EVALSHA", b"EVALSHA_RO"):
             return CommandError(NO_SCRIPT)
-        if name not in _EVAL and name not in CALL_FUNCTIONS:
+        if name not in EVAL and name not in CALL_FUNCTIONS:
             return call(command)
         try:
-            if name in _EVAL:
+            if name in EVAL:
                 keys = keys_of(command)
-                return self._scripts.run(command[1], keys, command[3 + len(keys) :], call, _EVAL[name])
+                return self._scripts.run(command[1], keys, command[3 + len(keys) :], call, EVAL[name])
             library, function = find_function(libraries, command[1])
             keys, is_read_only = keys_of(command), name == b"FCALL_RO"
             return self._scripts.run_function(
@@ -222,7 +224,7 @@ class _Runner:
 
     def _ask_store(self, database: int, command: Command) -> Any:
         """Run a command that reads on the store, and return its reply. Raises `TooLarge` and `RequestRefused`."""
-        reply = self._ask(Question("store", command, database))
+        reply = self._ask(Question("store", database=database, commands=[command]))
         if reply == answers.TOO_LARGE:
             raise TooLarge
         reader = hiredis.Reader()

@@ -18,17 +18,16 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Protocol
 
-from msgspec import DecodeError, msgpack
+from msgspec import DecodeError, Struct, msgpack, structs
 
 from kvstore.gateway.lua import Scripts
-from kvstore.gateway.runs import Ask, Failed, Outcome, Question, Task, carry_out
+from kvstore.gateway.requests import Command
+from kvstore.gateway.runs import EVAL, Failed, Outcome, Question, Run, Task, carry_out
 from kvstore.protocol.errors import Unavailable
 from kvstore.redis.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
@@ -38,15 +37,34 @@ SANDBOXES_MAX = 8
 # Lua has 64 MiB of this. The rest is for the copy of the records, and for the largest reply in its three forms.
 _MEMORY_BYTES_MAX = 1024 * 1024 * 1024
 _MESSAGE_BYTES_MAX = REPLY_BYTES_MAX + 16 * 1024 * 1024
+# Most messages fit into this, so they are read without a pause.
+_BUFFER_BYTES = 1024 * 1024
 # A start takes half a second. This limit is for a machine that is very busy.
 _START_S = 60.0
 # If the gateway was killed, the system ends a sandbox after this much processor time for one task.
 _ORPHAN_S = 10.0
 _IDLE_S = 60.0
+# A sandbox keeps the texts of scripts, up to this size. Programs have some tens, and a large one has 50 kB.
+_TEXTS_BYTES_MAX = 8 * 1024 * 1024
+_TEXT_OVERHEAD_BYTES = 128
 _TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed")
 _CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed")
 
-_decode_task: Callable[[bytes | bytearray], Task] = msgpack.Decoder(Task).decode
+Answer = Callable[[Question], Awaitable[bytes]]
+
+
+class _Order(Struct, array_like=True):
+    """A task on its way to a sandbox. Each script in it is only a number: its place in the sandbox's list of texts.
+
+    The sandbox keeps the first `kept` texts of this list, and adds the new `texts`.
+    """
+
+    task: Task
+    kept: int
+    texts: list[bytes]
+
+
+_decode_order = msgpack.Decoder(_Order).decode
 _decode_report: Callable[[bytes | bytearray], Outcome | Question] = msgpack.Decoder(Outcome | Question).decode
 
 
@@ -55,11 +73,11 @@ class Sandbox(Protocol):
 
     is_open: bool
 
-    async def start(self, threads: ThreadPoolExecutor) -> None:
+    async def start(self) -> None:
         """Return when it is ready. Raises `OSError`."""
 
-    def run(self, task: Task, ask: Ask, limit_s: float) -> Outcome:
-        """Do a task, in a thread. The time that `ask` takes does not count for `limit_s`."""
+    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        """Do a task. The time that `answer` takes does not count for `limit_s`."""
 
     def close(self) -> None:
         """End it at once, even in the middle of a task."""
@@ -86,35 +104,69 @@ class SandboxProcess:
                 self._socket.close()
                 raise
         self.is_open = True
+        self._writer: asyncio.StreamWriter | None = None
+        self._numbers: dict[bytes, bytes] = {}  # of the scripts whose texts the process has
+        self._texts_bytes = 0
 
-    async def start(self, threads: ThreadPoolExecutor) -> None:
-        self._socket.settimeout(_START_S)
-        await asyncio.get_running_loop().run_in_executor(threads, _receive, self._socket)
+    async def start(self) -> None:
+        self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket, limit=_BUFFER_BYTES)
+        await self._receive(_START_S)
 
-    def run(self, task: Task, ask: Ask, limit_s: float) -> Outcome:
-        message = msgpack.encode(task)
-        while True:
-            began = time.monotonic()
+    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        assert self._writer is not None, "it has started"
+        message, now = msgpack.encode(self._order(task)), asyncio.get_running_loop().time
+        while self.is_open and limit_s > 0:
+            began = now()
             try:
-                self._socket.settimeout(max(limit_s, 0.001))
-                _send(self._socket, message)
-                report = _decode_report(_receive(self._socket))
-            except (OSError, DecodeError) as failure:
+                self._writer.write(_framed(message))
+                report = _decode_report(await self._receive(limit_s))
+            except TimeoutError:
+                break
+            except (OSError, DecodeError):
                 self.close()
-                return Failed(_TOO_LONG, is_late=True) if isinstance(failure, TimeoutError) else Failed(_CRASHED)
+                return Failed(_CRASHED)
             if not isinstance(report, Question):
                 return report
-            limit_s -= time.monotonic() - began
-            if limit_s <= 0:
-                self.close()
-                return Failed(_TOO_LONG, is_late=True)
-            message = ask(report)
+            limit_s -= now() - began
+            message = await answer(report)
+        self.close()
+        return Failed(_TOO_LONG, is_late=True)
 
     def close(self) -> None:
         self.is_open = False
         self._process.kill()
         self._process.wait()
-        self._socket.close()
+        if self._writer is None:
+            self._socket.close()
+        else:
+            self._writer.transport.abort()
+
+    def _order(self, task: Task) -> _Order:
+        numbers, texts = self._numbers, list[bytes]()
+        if self._texts_bytes > _TEXTS_BYTES_MAX:
+            numbers.clear()
+            self._texts_bytes = 0
+
+        def number_of(text: bytes) -> bytes:
+            if text not in numbers:
+                numbers[text] = b"%d" % len(numbers)
+                texts.append(text)
+                self._texts_bytes += len(text) + _TEXT_OVERHEAD_BYTES
+            return numbers[text]
+
+        kept = len(numbers)
+        return _Order(_with_scripts(task, number_of), kept, texts)
+
+    async def _receive(self, limit_s: float) -> bytes:
+        """Return the next message. Raises `OSError`, which is a `TimeoutError` after `limit_s`."""
+        try:
+            async with asyncio.timeout(limit_s):
+                size_bytes = int.from_bytes(await self._reader.readexactly(4), "big")
+                if size_bytes > _MESSAGE_BYTES_MAX:
+                    raise ConnectionError(f"a message of {size_bytes} bytes is too large")
+                return await self._reader.readexactly(size_bytes)
+        except asyncio.IncompleteReadError:
+            raise ConnectionError("the sandbox has ended") from None
 
 
 class Sandboxes:
@@ -123,8 +175,6 @@ class Sandboxes:
     def __init__(self, make: Callable[[], Sandbox] = SandboxProcess, most: int = SANDBOXES_MAX) -> None:
         self._make = make
         self._most = most
-        self.threads = ThreadPoolExecutor(most, "sandbox")
-        """Each waits for one sandbox."""
         self._usage = Usage()
         self._idle: list[tuple[Sandbox, float]] = []  # with the time since when; the newest one is last
         self._busy: set[Sandbox] = set()
@@ -148,7 +198,7 @@ class Sandboxes:
                 sandbox = self._make() if is_new else self._idle.pop()[0]
                 self._busy.add(sandbox)
                 if is_new:
-                    await sandbox.start(self.threads)
+                    await sandbox.start()
             except OSError as failure:
                 raise Unavailable(f"the gateway cannot start a process for scripts: {failure}") from failure
             yield sandbox
@@ -178,22 +228,39 @@ class Sandboxes:
             self._idle.pop(0)[0].close()
 
     def close(self) -> None:
-        """End all sandboxes. Their threads end as soon as the gateway has answered their last question."""
+        """End all sandboxes."""
         for sandbox in (*self._busy, *[sandbox for sandbox, _ in self._idle]):
             sandbox.close()
         self._idle.clear()
 
 
+def _with_scripts(task: Task, change: Callable[[bytes], bytes]) -> Task:
+    """Return the task with `change(script)` in the place of each script."""
+
+    def changed(command: Command) -> Command:
+        is_script = len(command) > 1 and command[0].upper() in EVAL
+        return [command[0], change(command[1]), *command[2:]] if is_script else command
+
+    if not isinstance(task, Run):
+        return task
+    parts = [structs.replace(part, commands=list(map(changed, part.commands))) for part in task.parts]
+    return structs.replace(task, parts=parts)
+
+
+def _framed(message: bytes) -> bytes:
+    return len(message).to_bytes(4, "big") + message
+
+
+# --- in the sandbox ---------------------------------------------------------------------------------------------------
+
+
 def _send(to: socket.socket, message: bytes) -> None:
-    to.sendall(len(message).to_bytes(4, "big") + message)
+    to.sendall(_framed(message))
 
 
 def _receive(source: socket.socket) -> bytearray:
     """Return the next message. Raises `OSError`."""
-    size_bytes = int.from_bytes(_read(source, 4), "big")
-    if size_bytes > _MESSAGE_BYTES_MAX:
-        raise ConnectionError(f"a message of {size_bytes} bytes is too large")
-    return _read(source, size_bytes)
+    return _read(source, int.from_bytes(_read(source, 4), "big"))
 
 
 def _read(source: socket.socket, size_bytes: int) -> bytearray:
@@ -223,11 +290,14 @@ def _serve() -> None:
         resource.setrlimit(resource.RLIMIT_AS, (most, most))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     scripts = Scripts()
+    texts: list[bytes] = []
     with socket.socket(fileno=0) as gateway:
         try:
             _send(gateway, b"")
             while True:
-                task = _decode_task(_receive(gateway))
+                order = _decode_order(_receive(gateway))
+                texts[order.kept :] = order.texts
+                task = _with_scripts(order.task, lambda number: texts[int(number)])
                 signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
                 _send(gateway, msgpack.encode(carry_out(task, scripts, partial(_ask, gateway))))
         except (OSError, MemoryError):

@@ -9,19 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Generator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from random import Random
 from typing import Any
 
 import hiredis
+from greenlet import getcurrent, greenlet
 
 from kvstore.client.client import Client
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.lua import Scripts
-from kvstore.gateway.runs import Ask, Outcome, Task, carry_out
-from kvstore.gateway.sandbox import Sandboxes
+from kvstore.gateway.runs import Outcome, Question, Task, carry_out
+from kvstore.gateway.sandbox import Answer, Sandboxes
 
 # A simulated second may take many real ones, and a script must not end because of that.
 _SCRIPT_SECONDS_MAX = 3600.0
@@ -37,10 +37,18 @@ class OwnSandbox:
     def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
         self._scripts = Scripts(seconds_max=seconds_max)
 
-    async def start(self, threads: ThreadPoolExecutor) -> None: ...
+    async def start(self) -> None: ...
 
-    def run(self, task: Task, ask: Ask, limit_s: float) -> Outcome:
-        return carry_out(task, self._scripts, ask)
+    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        stack = greenlet(carry_out)
+        try:
+            report: Outcome | Question = stack.switch(task, self._scripts, getcurrent().switch)
+            while isinstance(report, Question):
+                report = stack.switch(await answer(report))
+            return report
+        finally:
+            if not stack.dead:
+                stack.throw()
 
     def close(self) -> None: ...
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.gateway.runs import Failed, Part, Run
+from kvstore.gateway.runs import Done, Failed, Part, Question, Run
 from kvstore.gateway.sandbox import Sandboxes, SandboxProcess
 from kvstore.protocol.errors import Unavailable
 from tests.fakes.gateway import OwnSandbox
@@ -45,15 +45,24 @@ async def test_an_endless_call_holds_up_neither_other_scripts_nor_the_end_of_the
     assert [one._process.poll() is not None for one in made] == [True] * len(made)
 
 
-async def test_a_sandbox_that_takes_too_long_is_killed() -> None:
+async def time_of_the_store(question: Question) -> bytes:
+    return b"*1\r\n:1\r\n"
+
+
+async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.gateway.sandbox._TEXTS_BYTES_MAX", 300)
     sandboxes = Sandboxes()
     async with sandboxes.lent("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
+        for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # after the third text, the sandbox forgets all
+            parts = [Part(0, 2, [[b"eval", b"return %d" % number, b"0"]], []) for number in numbers]
+            done = await sandbox.run(Run(b"redis/", 1, parts), time_of_the_store, PATIENCE_S)
+            assert isinstance(done, Done)
+            assert done.replies == [b":%d\r\n" % number for number in numbers]
         run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])])
-        outcome = sandbox.run(run, lambda _: b"*1\r\n:1\r\n", 0.2)  # the answer is the time of the store
+        outcome = await sandbox.run(run, time_of_the_store, 0.2)
         assert isinstance(outcome, Failed)
         assert outcome.is_late
         assert not sandbox.is_open
-    sandboxes.threads.shutdown()
 
 
 async def test_one_key_cannot_take_all_sandboxes() -> None:
