@@ -1,10 +1,10 @@
-"""Three nodes and a gateway, while the leader is killed again and again."""
+"""Three nodes and their gateways, while the leader is killed again and again."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import redis
@@ -62,22 +62,29 @@ class Kills:
 
 
 @asynccontextmanager
-async def killed_cluster(path: Path, every_s: float) -> AsyncIterator[tuple[int, Kills]]:
-    """Yield the port for Redis clients, and the kills."""
-    (port,) = free_ports(1)
+async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> AsyncIterator[tuple[list[int], Kills]]:
+    """Yield the ports of the gateways, and the kills."""
+    ports = free_ports(gateways)
     async with ClusterProcesses(path, arguments=("--with-parent",)) as cluster:
-        arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
-        with running(path, "gateway", COMMAND, *arguments):
-            await until(lambda: asyncio.to_thread(_answers, port), PATIENCE_S, "an answer of the gateway")
+        with ExitStack() as ends:
+            for port in ports:
+                arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
+                ends.enter_context(running(path, f"gateway-{port}", COMMAND, *arguments))
+            await asyncio.gather(*map(answering, ports))
             kills = Kills(cluster, every_s)
             killing = asyncio.create_task(kills.run())
             try:
-                yield port, kills
+                yield ports, kills
                 if killing.done():
                     killing.result()
             finally:
                 killing.cancel()
                 await asyncio.wait([killing])
+
+
+async def answering(port: int) -> None:
+    """Wait until a Redis client gets an answer at this port."""
+    await until(lambda: asyncio.to_thread(_answers, port), PATIENCE_S, f"an answer at port {port}")
 
 
 def _answers(port: int) -> bool:

@@ -4,6 +4,9 @@ Each of them is an ordinary use of one library, in a process of its own (`flows/
 again and again, and each program runs until it has seen that. It must go on as if nothing had happened.
 
 `books` is another one: some tens of clients write, and at the end the books must balance (`books/`).
+
+The names with `-load` are job queues under load, each on a cluster of its own with three gateways (`load/`). No job may
+be lost, fail, or run twice. `bullmq-speed` compares BullMQ's time with that on a Redis server, without kills.
 """
 
 from __future__ import annotations
@@ -14,26 +17,32 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import redis
 from msgspec import Struct
 from rich.console import Console
 
+from bench.arguments import between
 from tests.cluster.harness import ROOT
 from tests.patience import PATIENCE_S
 from tests.redis_suites.flows import FLOWS
 from tests.redis_suites.killed_cluster import Kills, killed_cluster
-from tests.redis_suites.packages import python_with_libraries
+from tests.redis_suites.load.queues import QUEUES
+from tests.redis_suites.load.runs import Show, beside_redis, under_load
+from tests.redis_suites.packages import Missing, python_with_libraries
 
 # Each has a database of its own, which is empty when it begins. More would leave too little of a small machine for the
 # nodes.
 _TOGETHER = 4
-_LINES_SHOWN = 30
+_LINES_SHOWN = 60
 # How many kills a program sees.
 _KILLS = {"books": 5}
+_SPEED = "bullmq-speed"
+_NAMES = (*FLOWS, *QUEUES, _SPEED)
 
 
 class Result(Struct, frozen=True):
@@ -69,27 +78,55 @@ async def run_flow(python: Path, name: str, port: int, database: int, kills: Kil
     return Result(name, await ended == 0, output)
 
 
-async def run(path: Path, names: Sequence[str], kill_every_s: float, console: Console) -> list[Result]:
-    """Run the programs, and print how each has fared. Returns the results in the order in which they came."""
+async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[[Result], None]) -> int:
+    """Run the programs on one cluster, and report each. Return how often the leader was killed."""
+    python = await asyncio.to_thread(python_with_libraries)
+    waiting = list(names)
+    with tempfile.TemporaryDirectory(prefix="kvstore-libraries-") as path:
+        async with killed_cluster(Path(path), kill_every_s) as ((port,), kills):
+
+            async def run_next(database: int) -> None:
+                while waiting:
+                    report(await run_flow(python, waiting.pop(0), port, database, kills))
+
+            await asyncio.gather(*(run_next(database) for database in range(_TOGETHER)))
+    return kills.count
+
+
+async def run_load(name: str, options: argparse.Namespace, show: Show) -> Result:
+    """Run a job queue under load, or compare its speed."""
+    try:
+        if name == _SPEED:
+            return Result(name, *await beside_redis(options.jobs, options.rounds, show))
+        return Result(name, *await under_load(QUEUES[name], options.jobs, options.kill_every, show))
+    except Missing as error:
+        return Result(name, False, str(error))
+
+
+async def run(names: Sequence[str], options: argparse.Namespace, console: Console) -> bool:
+    """Run the programs, and print how each has fared. Return whether all work."""
     task = asyncio.current_task()
     assert task is not None, "this is a coroutine"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # so all processes end
-    python = await asyncio.to_thread(python_with_libraries)
-    waiting, results = list(names), list[Result]()
-    async with killed_cluster(path, kill_every_s) as (port, kills):
+    results = list[Result]()
 
-        async def run_next(database: int) -> None:
-            while waiting:
-                result = await run_flow(python, waiting.pop(0), port, database, kills)
-                results.append(result)
-                lines = result.output.splitlines()
-                shown = lines[-1:] if result.is_good else ["", *lines[-_LINES_SHOWN:]]
-                console.print(f"{'ok' if result.is_good else 'FAILED':6} {result.name:18}", "\n       ".join(shown))
+    def show(name: str, text: str, verdict: str = "") -> None:
+        console.print(f"{verdict:6} {name:18}", text)
 
-        await asyncio.gather(*(run_next(database) for database in range(_TOGETHER)))
-        good = sum(result.is_good for result in results)
-        console.print(f"{good} of {len(results)} work; the leader was killed {kills.count} times")
-    return results
+    def report(result: Result) -> None:
+        results.append(result)
+        lines = result.output.splitlines()
+        shown = lines[-1:] if result.is_good else ["", *lines[-_LINES_SHOWN:]]
+        show(result.name, "\n       ".join(shown), "ok" if result.is_good else "FAILED")
+
+    if flows := [name for name in names if name in FLOWS]:
+        console.print(f"the leader was killed {await run_flows(flows, options.kill_every, report)} times")
+    for name in names:
+        if name not in FLOWS:
+            report(await run_load(name, options, partial(show, name)))
+    good = sum(result.is_good for result in results)
+    console.print(f"{good} of {len(results)} work")
+    return good == len(results)
 
 
 def main() -> int:
@@ -97,21 +134,21 @@ def main() -> int:
         prog="python -m tests.redis_suites.libraries",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        epilog=f"names: {', '.join(FLOWS)}",
+        epilog=f"names: {', '.join(_NAMES)}",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="default: all")
     parser.add_argument("--kill-every", type=float, default=0.0, metavar="S", help="kill the leader (default: never)")
+    parser.add_argument("--jobs", type=between(10, 10**7), default=20_000, help="under load (default: %(default)s)")
+    parser.add_argument("--rounds", type=between(1, 100), default=3, help=f"of {_SPEED} (default: %(default)s)")
     arguments = parser.parse_args()
-    names = arguments.names or list(FLOWS)
-    if unknown := set(names) - FLOWS.keys():
+    names = arguments.names or _NAMES
+    if unknown := set(names) - set(_NAMES):
         parser.error(f"there is no program {', '.join(sorted(unknown))}; --help lists all of them")
     console = Console(highlight=False, soft_wrap=True, markup=False)
-    with tempfile.TemporaryDirectory(prefix="kvstore-libraries-") as path:
-        try:
-            results = asyncio.run(run(Path(path), names, arguments.kill_every, console))
-        except (KeyboardInterrupt, asyncio.CancelledError):
-            return 130
-    return not all(result.is_good for result in results)
+    try:
+        return not asyncio.run(run(names, arguments, console))
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        return 130
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""The virtual environment with the libraries.
+"""Installs the libraries below `build/`: a virtual environment for those in Python, and BullMQ.
 
-Their own bounds contradict each other: some want redis-py 4, and some want 7. All work with redis-py 8. So
-`libraries.txt` names every package with its version, and pip installs them without a look at those bounds.
+The bounds of those in Python contradict each other: some want redis-py 4, and some want 7. All work with redis-py 8.
+So `libraries.txt` names every package with its version, and pip installs them without a look at those bounds.
 """
 
 from __future__ import annotations
@@ -16,6 +16,26 @@ from tests.cluster.harness import ROOT
 
 LIST: Final = Path(__file__).with_name("libraries.txt")
 FOLDER: Final = ROOT / "build" / "redis-libraries"
+_BULLMQ = Path(__file__).with_name("bullmq.json")
+
+
+class Missing(Exception):
+    """A program is not installed. The message says how to install it."""
+
+
+def node_with_bullmq() -> tuple[str, ...]:
+    """Return the command of a Node.js that finds BullMQ. Raises `Missing` and `CalledProcessError`."""
+    if not shutil.which("npm"):
+        raise Missing("npm is not installed: apt install npm")
+    folder = ROOT / "build" / "bullmq"
+    installed = folder / _BULLMQ.name
+    if not installed.exists() or installed.read_bytes() != _BULLMQ.read_bytes():
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copy(_BULLMQ, folder / "package.json")
+        options = ("--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error")
+        subprocess.run(["npm", "install", *options], cwd=folder, check=True, stdout=subprocess.DEVNULL)
+        shutil.copy(_BULLMQ, installed)
+    return "env", f"NODE_PATH={folder / 'node_modules'}", "node"
 
 
 def python_with_libraries() -> Path:
