@@ -20,6 +20,7 @@ from msgspec import Struct
 from kvstore.protocol import versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import VALUE_BYTES_MAX, prefix_end
+from kvstore.redis.counts import Allowance
 from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
 from kvstore.redis.view import TimeNotCommitted, View
@@ -48,6 +49,8 @@ REDIS_ROOT = b"redis/"
 """The keys of all records of a gateway begin with this."""
 # Records below the root that belong to no database.
 EXPIRY, GARBAGE, MESSAGES, SETTINGS = b"*expiry/", b"*garbage/", b"*messages", b"*settings"
+SCORES_END = b"t"
+"""Half of the names of a sorted set come before this one (`scores.py`). They have an index of counts."""
 
 
 class Kind(IntEnum):
@@ -147,6 +150,7 @@ class Shared:
     - `writes`: false if the request may change nothing.
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
+    - `allowance`: what the request may still read to keep indexes of counts in shape.
     - `selected`: the database that the next command uses.
     - `rules`: the version of the log entry. Below `versions.WITH_WORK`, all messages are one record, of any size, and
       `portion` does not look at sizes.
@@ -156,6 +160,7 @@ class Shared:
         "_chance",
         "_databases",
         "_events",
+        "allowance",
         "committed_ms",
         "lives_from_ms",
         "messages",
@@ -178,6 +183,7 @@ class Shared:
         self.rules = versions.VERSION
         self._chance: random.Random | None = None
         self._events: str | None = None
+        self.allowance = Allowance()
         self.messages: list[tuple[bytes, bytes]] = []
         self.selected = Database(self, 0)
         self._databases = {0: self.selected}
@@ -427,11 +433,17 @@ class Database:
                 self._look_at(key, 0)
             elif not key.looked_at_ms or key.deadline_ms < key.looked_at_ms:
                 self._look_at(key, key.deadline_ms)
-            body = key.value if key.kind == Kind.STRING else key.table.stored()
+            body = key.value if key.kind == Kind.STRING else self._stored_table(key)
             stored = Stored(key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)
             self.shared.view.put(self.prefix + key.name, _encode(stored))
             key.is_stored = True
             key.is_changed = key.table.is_changed = False
+
+    def _stored_table(self, key: Key) -> dict[bytes, bytes] | Large:
+        table, shared = key.table, self.shared
+        if key.kind == Kind.SORTED_SET and shared.rules >= versions.WITH_REDIS_LOAD:
+            return table.stored(shared.allowance, SCORES_END, table.count // 2)
+        return table.stored(shared.allowance)
 
     def _look_at(self, key: Key, time_ms: int) -> None:
         """Set the time at which `expiry.py` looks whether the key has expired. 0: never."""

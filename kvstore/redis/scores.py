@@ -17,8 +17,8 @@ If `info` is not empty, all names that begin with `s` sort before it.
 
 - A queue leaves many deleted records at one end. ZPOPMIN, ZPOPMAX, and ZREM of the lowest member do not meet them: the
   table knows where its names begin, and `info` knows where those with a score end.
-- ZRANK counts the members before one, and ZREVRANK those after it. A range of ranks is counted from the nearer end.
-  Redis keeps counts in its skip list. Here, each change of a member would have to write some of them again.
+- The names with a score have an index of counts (`counts.py`). So a rank, or the member at a rank, takes O(log n).
+  A set from before version 10 gets the index while it is changed. Until then, a rank is counted member by member.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from kvstore.redis.database import Database, Key, Kind
+from kvstore.redis import counts
+from kvstore.redis.database import SCORES_END, Database, Key, Kind
 from kvstore.redis.errors import CommandError
 from kvstore.redis.keys import delete
 from kvstore.redis.numbers import real
@@ -37,7 +38,7 @@ Scored = tuple[bytes, bytes]
 """A member and its packed score."""
 
 # The names of members begin where those with a score end.
-SCORE, MEMBER = b"s", b"t"
+SCORE, MEMBER = b"s", SCORES_END
 _MEMBER_AT = 9  # in a name with a score
 _SIGN, _ALL = 1 << 63, (1 << 64) - 1
 _DOUBLE = struct.Struct(">d")
@@ -90,8 +91,28 @@ def scan(key: Key, start: bytes = SCORE, end: bytes = MEMBER, *, reverse: bool =
 
 
 def count_between(key: Key, start: bytes = SCORE, end: bytes = MEMBER) -> int:
-    """Return how many members have a name with a score in `[start, end)`. This takes as long as to read them."""
-    return key.table.count_between(start, min(end, key.info or MEMBER))
+    """Return how many members have a name with a score in `[start, end)`."""
+    return key.table.count_between(start, end if key.table.has_counts else min(end, key.info or MEMBER))
+
+
+def rank_of(key: Key, name: bytes) -> int:
+    """Return how many members have a name with a score that sorts before this one."""
+    return count_between(key, end=name)
+
+
+def name_at(key: Key, rank: int) -> bytes:
+    """Return the name with a score of the member at this rank, or `MEMBER` if there are not so many."""
+    return next((SCORE + packed + member for member, packed in ranked(key, rank, min(rank + 1, count(key)))), MEMBER)
+
+
+def by_score(key: Key, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
+    """Return the names with a score for the members whose other names are in `[start, end)`. Returns None if the
+    members do not all have the same score, because then the two orders differ."""
+    (_, lowest), (_, highest) = next(scan(key)), next(scan(key, reverse=True))
+    if lowest != highest:
+        return None
+    first, last = (SCORE + lowest + name[1:] if name.startswith(MEMBER) else MEMBER for name in (start, end))
+    return first, last
 
 
 def span(key: Key, first: int, last: int) -> tuple[int, int]:
@@ -101,11 +122,21 @@ def span(key: Key, first: int, last: int) -> tuple[int, int]:
     return start, min(size, (last + size if last < 0 else last) + 1)
 
 
+def is_far(key: Key, skipped: int) -> bool:
+    """Return whether it is faster to ask the index than to skip so many members."""
+    return skipped > counts.BUCKET_NAMES and key.table.has_counts
+
+
 def ranked(key: Key, start: int, stop: int, *, reverse: bool = False) -> Iterable[Scored]:
     """Return the members with a rank in `[start, stop)`. With `reverse`, the highest score has rank 0."""
     size = count(key)
     if start >= stop:
         return []
+    if is_far(key, min(start, size - stop)):
+        skipped, following = key.table.seek(size - stop if reverse else start)
+        if skipped < min(start, size - stop):  # a bucket may be very large while the index is being built
+            found = [(name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in islice(following, stop - start)]
+            return reversed(found) if reverse else found
     if start <= size - stop:
         return islice(scan(key, reverse=reverse), start, stop)
     return reversed(list(islice(scan(key, reverse=not reverse), size - stop, size - start)))

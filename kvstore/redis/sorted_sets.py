@@ -19,11 +19,14 @@ from kvstore.redis.scores import (
     MEMBER,
     SCORE,
     Scored,
+    by_score,
     count,
     count_between,
+    is_far,
     pack,
     pop,
     put,
+    rank_of,
     ranked,
     read_score,
     remove,
@@ -262,9 +265,25 @@ def _selection(args: Args, by: bytes, *, reverse: bool, is_open: bool, stores: b
     low, high = (args[1], args[0]) if reverse else args[:2]
     if by == _SCORE:
         ends = _score_ends(low, high)
-        return lambda key: _cut(scan(key, *ends, reverse=reverse), skipped, limit), with_scores
+        return lambda key: _score_page(key, ends, skipped, limit, reverse=reverse), with_scores
     ends = _member_ends(low, high)
-    return lambda key: _cut(_scan_members(key, ends, reverse=reverse), skipped, limit), with_scores
+    return lambda key: _member_page(key, ends, skipped, limit, reverse=reverse), with_scores
+
+
+def _score_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
+    """Return members of a range of scores, as `LIMIT skipped limit` asks."""
+    if not is_far(key, skipped):
+        return _cut(scan(key, *ends, reverse=reverse), skipped, limit)
+    first = count_between(key, start=ends[1]) if reverse else rank_of(key, ends[0])
+    size = count_between(key, *ends)
+    return ranked(key, first + skipped, first + (size if limit < 0 else min(size, skipped + limit)), reverse=reverse)
+
+
+def _member_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
+    """Do the same for a range of members."""
+    if is_far(key, skipped) and (scored := by_score(key, *ends)):
+        return _score_page(key, scored, skipped, limit, reverse=reverse)
+    return _cut(_scan_members(key, ends, reverse=reverse), skipped, limit)
 
 
 def _cut(found: Iterator[Scored], skipped: int, limit: int) -> Iterable[Scored]:
@@ -333,7 +352,10 @@ def zcount(db: Database, args: Args) -> Reply:
 def zlexcount(db: Database, args: Args) -> Reply:
     ends = _member_ends(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    return count(key) if key is None or ends == _ALL_MEMBERS else key.table.count_between(*ends)
+    if key is None or ends == _ALL_MEMBERS:
+        return count(key)
+    scored = by_score(key, *ends) if key.table.has_counts else None
+    return count_between(key, *scored) if scored else key.table.count_between(*ends)
 
 
 def _rank(db: Database, args: Args, *, reverse: bool) -> int | None:
@@ -342,7 +364,7 @@ def _rank(db: Database, args: Args, *, reverse: bool) -> int | None:
     if key is None or packed is None:
         return None
     name = SCORE + packed + args[1]
-    return count_between(key, start=name) - 1 if reverse else count_between(key, end=name)
+    return count_between(key, start=name) - 1 if reverse else rank_of(key, name)
 
 
 @command("ZRANK", 3)

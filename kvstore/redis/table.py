@@ -12,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
+from typing import cast
 
 from msgspec import Struct
 
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import RESULT_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
+from kvstore.redis.counts import Allowance, Counts, Top, new_top
 from kvstore.redis.errors import CommandError, RequestRefused
 from kvstore.redis.view import View
 from kvstore.work import pace, paced
@@ -51,18 +53,19 @@ class Large(Struct, array_like=True, frozen=True, gc=False):
     """The part of a key's record for a table whose members have records of their own.
 
     No record sorts before `low`. A queue leaves many deleted records where it was read, and a search that began before
-    them would have to skip them all.
+    them would have to skip them all. `counts` is the top of the index of counts (`counts.py`), if the table has one.
     """
 
     id: bytes
     count: int
     low: bytes = b""
+    counts: Top | None = None
 
 
 class Table:
     """`count` is the number of its members. `is_changed` is true as soon as something was put or deleted."""
 
-    __slots__ = ("_deleted", "_id", "_low", "_members", "_prefix", "_root", "_view", "count", "is_changed")
+    __slots__ = ("_counts", "_deleted", "_id", "_low", "_members", "_prefix", "_root", "_view", "count", "is_changed")
 
     def __init__(self, view: View, root: bytes, stored: dict[bytes, bytes] | Large) -> None:
         """The table changes `stored` if it is a dict."""
@@ -72,9 +75,12 @@ class Table:
         self._members: dict[bytes, bytes] | None = None
         self._low = b""
         self._deleted = 0  # of the members in memory
+        self._counts: Counts | None = None
         if isinstance(stored, Large):
             self._id, self.count, self._low = stored.id, stored.count, stored.low
             self._prefix = members_of(root, stored.id)
+            if stored.counts is not None:
+                self._counts = Counts(view, self._prefix, stored.counts)
         else:
             self._id = self._prefix = b""
             self._members = stored
@@ -115,6 +121,8 @@ class Table:
             self._put_record(name, value)
             if is_new and _place(name) < self._low:
                 self._low = _place(name)
+            if is_new and self._counts is not None:
+                self._counts.note(_place(name), 1)
         self.count += is_new
         return is_new
 
@@ -129,6 +137,8 @@ class Table:
             return False
         else:
             self._view.delete(self._prefix + _place(name))
+            if self._counts is not None:
+                self._counts.note(_place(name), -1)
         self.count -= 1
         self.is_changed = True
         return True
@@ -174,17 +184,14 @@ class Table:
         self._view.spend(1, len(member[0]) + len(member[1]))
         return member
 
-    def count_between(self, start: bytes, end: bytes) -> int:
-        """Return how many names are in `[start, end)`. This takes as long as to read them."""
-        if self._members is not None:
-            return sum([start <= name < end for name in self._names()])
-        return sum(1 for _ in self._records(start, end))
-
     def _records(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Yield the records of a large table for names in `[start, end)`."""
+        return self._placed(_place(start), _place(end), reverse)
+
+    def _placed(self, first: bytes, last: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Do the same as `_records`, for the ends of record keys."""
         prefix = self._prefix
-        first, last = max(_place(start), self._low), _place(end)
-        return self._view.scan(prefix + first, prefix + last if end else prefix_end(prefix), reverse)
+        return self._view.scan(prefix + max(first, self._low), prefix + last if last else prefix_end(prefix), reverse)
 
     def take_first(self, count: int, end: bytes = b"") -> list[tuple[bytes, bytes]]:
         """Remove and return the first members with names below `end`, at most `count`."""
@@ -253,8 +260,48 @@ class Table:
             different.update([next(following)])
         return list(different.items())
 
-    def stored(self) -> dict[bytes, bytes] | Large:
-        """Return what the key's record holds of the table. A table that has become too large gets its own records."""
+    # --- ranks --------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_counts(self) -> bool:
+        """Whether the table has an index of counts."""
+        return self._counts is not None
+
+    def count_between(self, start: bytes, end: bytes) -> int:
+        """Return how many names are in `[start, end)`. Without an index for them, this takes as long as to read all."""
+        if self._members is not None:
+            return sum([start <= name < end for name in self._names()])
+        if self._counts is not None and end <= self._counts.end:
+            return self._counts.count_between(_place(start), _place(end), self._bucket)
+        return sum(1 for _ in self._records(start, end))
+
+    def seek(self, rank: int) -> tuple[int, Iterator[tuple[bytes, bytes]]]:
+        """Return how many members must be skipped to reach the one with this rank, and a scan that skips them and goes
+        on to the last counted name. The table must have an index."""
+        assert self._counts is not None
+        first, skipped = self._counts.seek(rank)
+        found = islice(self._bucket(first, self._counts.end), skipped, None)
+        return skipped, (_member(place, value) for place, value in found)
+
+    def uncount(self, start: int, stop: int) -> None:
+        """Take the names with a rank in `[start, stop)` out of the index, before they go without `delete`."""
+        if self._counts is not None:
+            self._counts.cut(start, stop)
+
+    def _bucket(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records in `[first, last)` for the index, without the prefix of their keys."""
+        if max(first, self._low) < last:
+            at = len(self._prefix)
+            for key, value in self._placed(first, last):
+                yield key[at:], value
+
+    # --- saving -------------------------------------------------------------------------------------------------------
+
+    def stored(self, allowance: Allowance, counted_end: bytes = b"", counted: int = 0) -> dict[bytes, bytes] | Large:
+        """Return what the key's record holds of the table. A table that has become too large gets its own records.
+
+        With `counted_end`, a large table gets an index of the names before it, of which there are `counted`.
+        """
         members = self._members
         if members is not None:
             if len(members) <= SMALL_MEMBERS_MAX and _size_bytes(members) <= SMALL_BYTES_MAX:
@@ -266,7 +313,15 @@ class Table:
                 self._put_record(name, value)
             self._members = None
             self._low = min(map(_place, paced(members, 1)))
-        return Large(self._id, self.count, self._low)
+        if counted_end and self._counts is None:
+            self._counts = Counts(self._view, self._prefix, new_top(counted_end, counted))
+            if members is not None:
+                self._counts.fill(
+                    self._view.work.sorted(_place(name) for name in paced(members, 1) if name < counted_end)
+                )
+        if self._counts is None:  # the same bytes as before version 10, which had no further fields
+            return cast(Large, (self._id, self.count, self._low))
+        return Large(self._id, self.count, self._low, self._counts.save(allowance, self._bucket))
 
     def _put_record(self, name: bytes, value: bytes) -> None:
         if len(name) > NAME_BYTES_MAX:

@@ -1,16 +1,21 @@
 """Checks the records below a root of Redis keys: they fit together, and nothing is left of what is gone.
 
 - `redis_records`: each member record belongs to the table of one key, and the key says how many members there are.
+  Its index of counts agrees with the members, and has no other nodes than those that its root leads to.
 - `redis_leftovers`: when the cleanup is done, no record waits for it.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
+import msgspec
+
+from kvstore.redis.counts import NODE, Node, Top
 from kvstore.redis.database import EXPIRY, GARBAGE, decode_record
-from kvstore.redis.table import Large
+from kvstore.redis.table import Large, members_of
 from tests.checkers.verdict import Inconsistent
 
 _ID_BYTES = 12
@@ -36,7 +41,28 @@ def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
             if body.id in expected:
                 raise Inconsistent("redis_records", f"the members of {key!r} also belong to another key")
             expected[body.id] = body.count
+            if body.counts is not None:
+                expected[body.id] += _check_counts(records, members_of(root, body.id), body.counts)
     if dict(members) != expected:
         wrong = {table.hex(): (members[table], expected.get(table)) for table in sorted({*members, *expected})}
         told = [f"  {table}: {has}, expected {wants}" for table, (has, wants) in wrong.items() if has != wants]
         raise Inconsistent("redis_records", "\n".join(["the numbers of members in these tables are wrong:", *told]))
+
+
+def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, top: Top) -> int:
+    """Raise `Inconsistent` if a count of an index is wrong. Returns how many records the index has."""
+    names = sorted(key[len(prefix) :] for key in records if prefix + NODE + b"\xff" < key < prefix + top.end)
+
+    def nodes(node: Node, rank: int, count: int) -> Iterator[Node]:
+        yield node
+        if sum(node.counts) != count:
+            raise Inconsistent("redis_records", f"a node of {prefix!r} counts {sum(node.counts)} of {count} names")
+        for at, start in enumerate(node.starts):
+            if bisect_left(names, node.common + start if at else start) != rank:
+                raise Inconsistent("redis_records", f"the index of {prefix!r} is wrong at rank {rank}")
+            if node.children:
+                child = msgspec.msgpack.decode(records[prefix + NODE + b"%d" % node.children[at]], type=Node)
+                yield from nodes(child, rank, node.counts[at])
+            rank += node.counts[at]
+
+    return len(list(nodes(top.root, 0, len(names)))) - 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.redis.counts import Allowance
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, Shared
 from kvstore.redis.table import NAME_BYTES_MAX, SMALL_MEMBERS_MAX
 from kvstore.redis.view import TimeNotCommitted
@@ -54,7 +55,7 @@ def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
     table = database(view).make(b"h", Kind.HASH).table
     for number in range(200):
         table.put(b"%03d" % number, b"")
-    table.stored()
+    table.stored(Allowance())
     assert [name for name, _ in table.take_first(2)] == [b"000", b"001"]
     assert [name for name, _ in table.take_first(5, end=b"004")] == [b"002", b"003"]
     table.put(b"001", b"new")

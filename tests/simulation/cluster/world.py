@@ -35,6 +35,7 @@ from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.storage_failure import StorageFailure
+from kvstore.redis import counts as redis_counts
 from kvstore.redis import table as redis_table
 from kvstore.server import batcher, identity
 from kvstore.server import watch as watch_hub
@@ -148,6 +149,9 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (sessions, "_TRIM_ENTRIES", chance.choice([4, 64])),
         # Redis keys soon have records for their members.
         (redis_table, "SMALL_MEMBERS_MAX", chance.choice([2, 4, 20])),
+        # Their indexes of counts soon have several levels.
+        (redis_counts, "BUCKET_NAMES", 1),
+        (redis_counts, "CHILDREN_MAX", 3),
     ]
     before = [(module, name, getattr(module, name)) for module, name, _ in values]
     try:

@@ -1,0 +1,129 @@
+"""The index of counts: it gives the same answers as a sorted list, and its costs do not grow with the set."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+import pytest
+
+from kvstore.protocol import versions
+from kvstore.redis import counts, table
+from kvstore.redis.database import GARBAGE, Shared, decode_record
+from kvstore.redis.reply import encode
+from kvstore.redis.run import run_all
+from kvstore.redis.table import NAME_BYTES_MAX, Large
+from tests.checkers.redis_records import check_records
+from tests.kvstore.redis.fakes import ROOT, Store
+
+
+def words(*parts: bytes | str | int) -> list[bytes]:
+    return [part if isinstance(part, bytes) else str(part).encode() for part in parts]
+
+
+def zadd(members: dict[bytes, int], key: str = "z") -> list[bytes]:
+    return words("ZADD", key, *[part for member, score in members.items() for part in (score, member)])
+
+
+def run_as_version_9(store: Store, *commands: Sequence[bytes]) -> None:
+    shared = Shared(store.view, ROOT, store.now_ms, store.now_ms, 1, writes=True)
+    shared.rules = versions.WITH_REDIS_LOAD - 1
+    list(run_all(shared, commands))
+
+
+def top_of(store: Store, key: bytes = b"z") -> counts.Top | None:
+    body = decode_record(store.view.records[ROOT + b"0/" + key]).body
+    assert isinstance(body, Large)
+    return body.counts
+
+
+def sweep_and_check(store: Store) -> None:
+    while any(key.startswith(ROOT + GARBAGE) for key in store.view.records):
+        store.run([b"_SWEEP"])
+    check_records(store.view.records, ROOT)
+
+
+@pytest.fixture
+def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(counts, "BUCKET_NAMES", 2)
+    monkeypatch.setattr(counts, "CHILDREN_MAX", 4)
+    monkeypatch.setattr(counts, "_FREE_NAMES", 8)
+    monkeypatch.setattr(table, "SMALL_MEMBERS_MAX", 4)
+
+
+def questions(chance: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], bytes]]:
+    """Return commands that need ranks, each with its reply."""
+    order = sorted(model, key=lambda member: (model[member], member))
+    if not order:
+        return [(words("ZCARD", "z"), encode(0))]
+    at, other, size = chance.randrange(len(order)), chance.choice(order), chance.randint(1, 9)
+    low, high = model[other] - chance.randint(0, 300), model[other] + chance.randint(-2, 300)
+    scored = [member for member in order if low <= model[member] <= high]
+    named = sorted(member for member in order if member > other)
+    skipped = chance.randrange(30)
+    page = slice(skipped, skipped + size)
+    asked = [
+        (words("ZRANK", "z", order[at]), at),
+        (words("ZREVRANK", "z", order[at]), len(order) - 1 - at),
+        (words("ZRANGE", "z", at, at + size), order[at : at + size + 1]),
+        (words("ZREVRANGE", "z", at, at + size), order[::-1][at : at + size + 1]),
+        (words("ZCOUNT", "z", low, high), len(scored)),
+        (words("ZRANGEBYSCORE", "z", low, high, "LIMIT", skipped, size), scored[page]),
+        (words("ZREVRANGEBYSCORE", "z", high, low, "LIMIT", skipped, -1), scored[::-1][skipped:]),
+        (words("ZLEXCOUNT", "z", b"(" + other, "+"), len(named)),
+        (words("ZRANGEBYLEX", "z", b"(" + other, "+", "LIMIT", skipped, size), named[page]),
+        (words("ZREVRANGEBYLEX", "z", "+", b"(" + other, "LIMIT", skipped, size), named[::-1][page]),
+    ]
+    return [(command, encode(reply)) for command, reply in asked]
+
+
+def change(chance: Random, model: dict[bytes, int], start: bytes, highest: int) -> list[bytes]:
+    """Change the model, and return the command that does the same."""
+    order = sorted(model, key=lambda member: (model[member], member))
+    size, kind = chance.choice([1, 1, 3, 40]), chance.randrange(8) if model else 0
+    if kind < 4:
+        added = {start + b"%d" % chance.randrange(500): chance.randint(0, highest) for _ in range(size)}
+        model.update(added)
+        return zadd(added)
+    at = chance.randrange(len(order))
+    some = chance.sample(order, min(size, len(order)))
+    command, gone = [
+        (words("ZREM", "z", *some), some),
+        (words("ZPOPMIN", "z", size), order[:size]),
+        (words("ZPOPMAX", "z", size), order[-size:]),
+        (words("ZREMRANGEBYRANK", "z", at, at + size - 1), order[at : at + size]),
+    ][kind - 4]
+    for member in gone:
+        del model[member]
+    return command
+
+
+@pytest.mark.usefixtures("small_nodes")
+@pytest.mark.parametrize(("start", "highest"), [(b"", 1000), (b"", 0), (b"x" * 600, 3), (b"x" * 40, 0)], ids=range(4))
+def test_ranks_are_those_of_a_sorted_list(start: bytes, highest: int) -> None:
+    chance, store = Random(len(start) + highest), Store()
+    model = {start + b"%d" % number: chance.randint(0, highest) for number in range(200)}
+    run_as_version_9(store, zadd(model))
+    assert top_of(store) is None
+    for _ in range(120):
+        commands = [change(chance, model, start, highest) for _ in range(chance.randint(1, 3))]
+        if chance.random() < 0.05:
+            commands += [words("COPY", "z", "other"), words("RENAME", "other", "z")]
+        asked = questions(chance, model)
+        # Within the request, the changes have not reached the nodes yet.
+        within = asked if chance.random() < 0.3 else []
+        replies = store.run(*commands, *[command for command, _ in within])
+        assert replies[len(commands) :] == [reply for _, reply in within]
+        assert store.run(*[command for command, _ in asked]) == [reply for _, reply in asked]
+        sweep_and_check(store)
+
+
+@pytest.mark.usefixtures("small_nodes")
+def test_members_whose_names_are_cut_have_ranks() -> None:
+    store = Store()
+    for number in range(40):
+        store.run(zadd({b"x" * NAME_BYTES_MAX + b"%d" % number: 0}))
+    for rank in range(40):
+        member = store.run(words("ZRANGE", "z", rank, rank))[0].split(b"\r\n")[2]
+        assert store.run(words("ZRANK", "z", member)) == [encode(rank)]
+    sweep_and_check(store)
