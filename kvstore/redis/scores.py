@@ -101,7 +101,7 @@ def rank_of(key: Key, name: bytes) -> int:
 
 
 def name_at(key: Key, rank: int) -> bytes:
-    """Return the name with a score of the member at this rank, or `MEMBER` if there are not so many."""
+    """Return the name with a score of the member at this rank, or `MEMBER` if `rank` is their number."""
     return next((SCORE + packed + member for member, packed in ranked(key, rank, min(rank + 1, count(key)))), MEMBER)
 
 
@@ -123,7 +123,7 @@ def span(key: Key, first: int, last: int) -> tuple[int, int]:
 
 
 def is_far(key: Key, skipped: int) -> bool:
-    """Return whether it is faster to ask the index than to skip so many members."""
+    """Return whether it is faster to ask the index than to pass `skipped` members."""
     return skipped > counts.BUCKET_NAMES and key.table.has_counts
 
 
