@@ -40,7 +40,7 @@ help:
 	@echo "  make hardships        few descriptors, a full disk, new addresses, a restore: how long until a program takes orders again"
 	@echo "  make deploy-drill     three machines with TLS and access keys: customers buy while a team renews, replaces and loses things"
 	@echo "  make upgrade          a rolling upgrade under load from an earlier commit (FROM=HEAD~1 chooses which)"
-	@echo "  make redis-libraries  celery, django and others on the Redis gateway, while the leader is killed every 10 s"
+	@echo "  make redis-libraries  django, job queues under load and others on the Redis gateway, while the leader is killed every 10 s"
 	@echo "  make redis-suite      Redis's own tests and those of fakeredis on the Redis gateway: does one fail that is not known to?"
 	@echo "  make costs            search for the requests that cost a node most time and memory (MINUTES=10 SEED=1)"
 	@echo "  make fuzz             both services from their own OpenAPI documents, as every kind of caller (MINUTES=20 SEED=1)"
@@ -205,7 +205,7 @@ deploy-drill: $(VENV)/installed-to-test
 	@echo "python -m tests.drill"
 	@$(BIN)/python -m tests.drill
 
-# REDIS='rq celery' runs only these, and --help lists all of them.
+# REDIS='rq bullmq-load --jobs 500' runs only these, and --help lists all of them. Needs npm, ruby-sidekiq, redis-server.
 redis-libraries: $(VENV)/installed-to-test
 	@echo "python -m tests.redis_suites.libraries --kill-every 10 $(REDIS)"
 	@$(BIN)/python -m tests.redis_suites.libraries --kill-every 10 $(REDIS)

@@ -8,7 +8,21 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bench import aging, backups, compare, core, http, micro, pages, protection, redis_gateway, summary, tail, watches
+from bench import (
+    aging,
+    backups,
+    compare,
+    core,
+    http,
+    micro,
+    pages,
+    protection,
+    redis_gateway,
+    redis_sizes,
+    summary,
+    tail,
+    watches,
+)
 from bench.core import Options
 from bench.exits import exit_code
 from bench.results import Report
@@ -51,6 +65,9 @@ def main() -> int:
     protection.add_arguments(commands.add_parser("tls", help="three nodes without TLS and three with it, in turn"))
     protection.add_arguments(commands.add_parser("access", help="the same for access keys"))
     redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, in turn"))
+    redis_sizes.add_arguments(
+        commands.add_parser("redis-sizes", help="contested keys and large commands: do they hold?")
+    )
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
     sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, in turn"))
@@ -91,7 +108,7 @@ def main() -> int:
         tried = protection.TLS if options.command == "tls" else protection.ACCESS_KEYS
         return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
     runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
-    runs |= {"pages": pages.run, "aging": aging.run, "sale": sale.run}
+    runs |= {"pages": pages.run, "aging": aging.run, "sale": sale.run, "redis-sizes": redis_sizes.run}
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":
