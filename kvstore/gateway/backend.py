@@ -17,10 +17,9 @@ from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.libraries import Libraries
 from kvstore.gateway.runner import Runner
 from kvstore.gateway.sandbox import Sandboxes
-from kvstore.gateway.store import Store
+from kvstore.gateway.store import GatewayBusy, Store
 from kvstore.gateway.texts import Texts
 from kvstore.gateway.watches import Watches
-from kvstore.protocol.errors import Unavailable
 from kvstore.redis.database import REDIS_ROOT
 from kvstore.shares import ADMINS, Usage
 
@@ -99,7 +98,7 @@ class Backend:
             return store
         if credentials not in self._logging_in:
             if not self._log_ins.allows(_LOG_INS_MAX, host):
-                raise Unavailable("too many clients of this address are logging in", code="overloaded")
+                raise GatewayBusy("too many clients of this address are logging in; open fewer connections at a time")
             self._log_ins.add(host)
             self._logging_in[credentials] = asyncio.get_running_loop().create_task(self._log_in(credentials, host))
         return await self._logging_in[credentials]

@@ -19,7 +19,7 @@ import itertools
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import cast
 
 from msgspec import Struct
@@ -29,11 +29,13 @@ from kvstore.gateway.replies import Unwanted
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Requests, size_of
 from kvstore.gateway.runner import ScriptRun
 from kvstore.gateway.runs import keys_of
+from kvstore.gateway.statistics import Statistics
 from kvstore.gateway.store import (
     INTERNAL_ERROR,
     LOADING,
     NO_REVISION,
     NOAUTH,
+    NOT_RUN,
     TIMEOUT_S,
     Answered,
     Store,
@@ -181,6 +183,10 @@ class Connection(asyncio.Protocol):
         self.local_address = ""
         self.opened_at = self.used_at = self.backend.now()
         self.last_command = b""
+        self.statistics = connections.statistics_of("")
+        self._running: Sequence[Command] = ()
+        self.began_at = 0.0
+        """When the commands that run now began, by `Backend.now`. The time of waiting for a key does not count."""
         self.is_busy = False
         self.until = 0.0
         """When the client has to get the next reply, in the time of the loop."""
@@ -230,6 +236,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.is_closing:
             return
+        self.statistics.received_bytes += len(data)
         is_idle = not self.is_busy and not self._queue
         commands = self._requests.feed(data)
         self._queue.extend(commands)
@@ -274,12 +281,15 @@ class Connection(asyncio.Protocol):
             self._has_place = True
             self.connections.places.add(store.caller)
         self.user = user
+        self.statistics = self.connections.statistics_of(user)
+        self.statistics.log_ins += 1
         self.may_subscribe_until = 0.0
         self._plain = self.connections.plain
 
     def answer(self, reply: bytes) -> None:
         """Send the reply that a handler did not return at once, and go on."""
         self.is_busy = False
+        self._count(reply)
         if self.is_closing:
             return
         self.note(reply)
@@ -353,9 +363,9 @@ class Connection(asyncio.Protocol):
         if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.backend.own and self.backend.has_key)):
             failure = loading("the store refuses the access key that this connection uses [unauthenticated]")
         if not failure.startswith(LOADING):
-            return failure
+            return _AFTER_LOADING if self._is_refused and failure.startswith(NOT_RUN) else failure
         if self.has_run:
-            return b"-ERR not run; send only this command again: " + failure.removeprefix(LOADING)
+            return NOT_RUN + failure.removeprefix(LOADING)
         self._is_refused, self.until = True, 0.0
         return failure
 
@@ -408,6 +418,7 @@ class Connection(asyncio.Protocol):
         self.database, self.protocol, self.name = 0, 2, b""
         self._leave_pools()
         self._store, self._plain = None, {}
+        self.statistics = self.connections.statistics_of("")
         self.set_replies(b"ON")
         self.connections.greet(self)
 
@@ -473,12 +484,18 @@ class Connection(asyncio.Protocol):
             self._write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
             self._out.clear()
 
-    def _begin(self, size_bytes: int, *, writes: bool) -> None:
+    def _begin(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
         """Note that commands of this size have left the queue, and run now."""
         self.is_busy, self._may_write = True, writes
+        self._running, self.began_at = commands, self.backend.now()
         self._queued_bytes -= size_bytes
         self.running_bytes = size_bytes
         self.renew()
+
+    def _count(self, replies: bytes) -> None:
+        """Count the commands that have run now."""
+        self.statistics.count(self._running, replies, self.backend.now() - self.began_at)
+        self._running = ()
 
     def _run_plain(self) -> None:
         """Run all plain commands at the front of the queue."""
@@ -494,7 +511,7 @@ class Connection(asyncio.Protocol):
             size_bytes += sum(map(len, args))
             commands.append(queue.popleft())
         self.last_command = commands[-1][0]
-        self._begin(size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
+        self._begin(commands, size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
         self.submit(commands, self.answer_at, writes=writes, size_bytes=size_bytes)
 
     def submit(self, commands: list[Command], answered: Answered, *, writes: bool, size_bytes: int) -> None:
@@ -523,7 +540,7 @@ class Connection(asyncio.Protocol):
         """Run a command that is not plain. Returns the size of its reply, or 0 if that comes later."""
         name = args[0].upper()
         self.last_command = name[:_NAME_BYTES_MAX]
-        self._begin(size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes))
+        self._begin((args,), size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes))
         handler = HANDLERS.get(name)
         reply: bytes | None
         if self._store is None and name not in _WITHOUT_STORE:
@@ -538,6 +555,7 @@ class Connection(asyncio.Protocol):
             reply = self._run_unusual(args)
         if reply is not None:
             self.is_busy = False
+            self._count(reply)
             self._out.append(reply)
         return len(reply or b"")
 
@@ -562,6 +580,7 @@ class Connection(asyncio.Protocol):
 
     def _write(self, data: bytes) -> None:
         if self._transport is not None:
+            self.statistics.sent_bytes += len(data)
             self._transport.write(data)
 
     def _has_too_much_unread(self) -> bool:
@@ -630,6 +649,9 @@ class Connections:
         self.places, self.memory, self.memory_of_strangers = Usage(), Usage(), Usage()
         """Connections that have logged in, their bytes, and the bytes of the others. Each connection counts itself."""
         self.plain = _plain_commands()
+        self.statistics: dict[str, Statistics] = {}
+        """By the name of the access key. Clients that have not logged in have the empty name."""
+        self._names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
         self._needs_auth = needs_auth
         self._strangers: dict[int, Connection] = {}  # oldest first; some may have logged in since
         self._quiet_until = 0.0
@@ -642,6 +664,18 @@ class Connections:
             return "ERR max number of clients reached"
         self.greet(connection)
         return ""
+
+    def statistics_of(self, user: str) -> Statistics:
+        if user not in self.statistics:
+            self.statistics[user] = Statistics(self._names)
+        return self.statistics[user]
+
+    def all_statistics(self) -> Statistics:
+        """Return the sum of the statistics of all clients."""
+        total = Statistics(self._names)
+        total.add(self.statistics.values())
+        total.log_ins = self.accepted
+        return total
 
     def has_place(self, connection: Connection, store: Store) -> bool:
         """Return whether a client may log in with the access key of this store."""

@@ -14,7 +14,7 @@ from msgspec import DecodeError, Struct, msgpack
 
 from kvstore.client.client import Client
 from kvstore.gateway.lua_values import decoded
-from kvstore.gateway.store import LEFT_MIN_S, Store
+from kvstore.gateway.store import LEFT_MIN_S, GatewayBusy, Store
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Put, unchanged
 from kvstore.redis.errors import CommandError
@@ -110,5 +110,5 @@ def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, F
 def _left_s(until: float) -> float:
     left_s = until - asyncio.get_running_loop().time()
     if left_s < LEFT_MIN_S:
-        raise Unavailable("too little time is left to ask the store")
+        raise GatewayBusy("its time was used up by loading code, or by others that changed the libraries meanwhile")
     return left_s

@@ -24,7 +24,7 @@ from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Part, Question, Run, Task
 from kvstore.gateway.sandbox import Sandboxes
-from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Answered, Store, error_reply, loading, refusal
+from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Answered, Store, error_reply, not_run, refusal
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
@@ -42,7 +42,9 @@ _SLOW_S = 0.25
 # When a sandbox is killed. Lua itself stops a script after 4 s, if it can. If runs go together, the others must still
 # have time to run alone.
 _ALONE_S, _TOGETHER_S = 4.2, 1.5
-_LATE = loading("the script or transaction did not take effect in time")
+_LATE = not_run(
+    "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
+)
 
 
 class ScriptRun(Struct):
@@ -78,7 +80,7 @@ class Runner:
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
         if run.until <= loop.time():  # otherwise the runs that go together with it would have no time either
-            loop.call_soon(run.answered, loading("the store does not answer, and nothing was sent"), NO_REVISION)
+            loop.call_soon(run.answered, not_run("its time was over before its script could start"), NO_REVISION)
             return
         self._waiting.append(run)
         self._go_on()

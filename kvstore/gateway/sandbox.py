@@ -28,7 +28,7 @@ from msgspec import DecodeError, Struct, msgpack, structs
 from kvstore.gateway.lua import Scripts
 from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import EVAL, Failed, Outcome, Question, Run, Task, carry_out
-from kvstore.protocol.errors import Unavailable
+from kvstore.gateway.store import GatewayBusy
 from kvstore.redis.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
 
@@ -47,8 +47,8 @@ _IDLE_S = 60.0
 # A sandbox keeps the texts of scripts, up to this size. Programs have some tens, and a large one has 50 kB.
 _TEXTS_BYTES_MAX = 8 * 1024 * 1024
 _TEXT_OVERHEAD_BYTES = 128
-_TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed")
-_CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed")
+_TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed. Do less at a time")
+_CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed. Do less at a time")
 
 Answer = Callable[[Question], Awaitable[bytes]]
 
@@ -192,7 +192,7 @@ class Sandboxes:
             if not turn.done():
                 await asyncio.wait([turn], timeout=until - loop.time())
             if not turn.done():
-                raise Unavailable("the gateway is busy with other scripts", code="overloaded")
+                raise GatewayBusy("the gateway is busy with other scripts; shorten them, or start more gateways")
             try:
                 is_new = not self._idle
                 sandbox = self._make() if is_new else self._idle.pop()[0]
@@ -200,7 +200,7 @@ class Sandboxes:
                 if is_new:
                     await sandbox.start()
             except OSError as failure:
-                raise Unavailable(f"the gateway cannot start a process for scripts: {failure}") from failure
+                raise GatewayBusy(f"the gateway cannot start a process for scripts: {failure}") from failure
             yield sandbox
             if sandbox.is_open:
                 self._busy.remove(sandbox)

@@ -11,6 +11,7 @@ that still takes effect:
 |---|---|
 | has run the block | its replies |
 | surely did not run it, and may do so later | `LOADING`: Redis's clients try again (but see `Connection.told`) |
+| is healthy, but the block has used up its time in the gateway | `ERR not run`, with the cause |
 | may have run it, and nobody knows | `ERR outcome unknown` |
 """
 
@@ -21,6 +22,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from random import Random
+
+from msgspec import Struct
 
 from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
@@ -33,12 +36,16 @@ from kvstore.shares import ADMINS, Caller
 TIMEOUT_S = 4.5
 # A block that has less time left is not sent. Its outcome might stay unknown.
 LEFT_MIN_S = 0.5
+# A request ends when the first of its blocks has no time left. So blocks with less time than this travel by themselves.
+_HURRIED_S = 1.5
+# If a request takes longer, the store is in trouble. No request may make this much work (`kvstore/work.py`).
+_SLOW_S = 2.0
 # One request is on its way while the next one is filled.
 UNDER_WAY_MAX = 2
 # A request takes the nodes some 10 ms.
 _BLOCKS_MAX = 1024
 _REQUEST_BYTES_MAX = 512 * 1024
-# With more, a client would get `LOADING` in any case, because the store needs longer than its timeout.
+# With more, a client would get an error in any case, because the store needs longer than its timeout.
 WAITING_MAX = 100_000
 
 Answered = Callable[[bytes, int], object]
@@ -46,8 +53,23 @@ Answered = Callable[[bytes, int], object]
 `NO_REVISION`, and there is one error."""
 NO_REVISION = -1
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
+NOT_RUN = b"-ERR not run; send only this command again: "
 INTERNAL_ERROR = error("ERR internal error; the log of the gateway says more")
 _NO_ACCESS_KEY = ("unauthenticated", "certificate_missing")
+
+
+class GatewayBusy(Unavailable):
+    """The gateway itself cannot do something now, and the store is not to blame. Nothing has changed."""
+
+    default_code = "overloaded"
+
+
+class Counts(Struct, frozen=True):
+    """The answer of the store to `answers.STATISTICS`, at the time `at` of `Backend.now`."""
+
+    size_bytes: int | None
+    databases: list[list[int]]
+    at: float
 
 
 class Waiting:
@@ -71,6 +93,8 @@ class Store:
         self.client = client
         self.root = root
         self.chance = chance
+        self.counts: Counts | None = None
+        """The newest counts that INFO has got."""
         self._writes = _Lane(self, writes=True)
         self._reads = _Lane(self, writes=False)
 
@@ -130,18 +154,19 @@ class _Lane:
 
     def add(self, waiting: Waiting) -> None:
         if len(self._waiting) >= WAITING_MAX:
-            waiting.answered(loading(f"{WAITING_MAX} commands wait already"), NO_REVISION)
+            waiting.answered(not_run(f"{WAITING_MAX} commands wait in this gateway; send fewer at a time"), NO_REVISION)
             return
         self._waiting.append(waiting)
         if not self._is_due and self._under_way < UNDER_WAY_MAX:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._send)
 
-    def _send(self) -> None:
+    def _send(self, trouble: str = "") -> None:
+        """`trouble` says what was wrong with the store while the blocks waited."""
         self._is_due = False
         store, now = self._store, asyncio.get_running_loop().time()
         while self._waiting and self._under_way < UNDER_WAY_MAX:
-            sent = self._take(now)
+            sent = self._take(now, trouble)
             if not sent:
                 continue
             request = RunCommands(store.root, tuple([one.block for one in sent]))
@@ -153,24 +178,25 @@ class _Lane:
                     store.fail(one, failure, is_alone=len(sent) == 1)
                 continue
             self._under_way += 1
-            future.add_done_callback(partial(self._answered, sent))
+            future.add_done_callback(partial(self._answered, sent, now))
 
-    def _take(self, now: float) -> list[Waiting]:
+    def _take(self, now: float, trouble: str) -> list[Waiting]:
         """Return the blocks of the next request. Answer those that have waited for too long."""
         waiting, taken, size_bytes = self._waiting, list[Waiting](), 0
+        hurried = now + _HURRIED_S
         while waiting and len(taken) < _BLOCKS_MAX:
             one = waiting[0]
             size_bytes += one.size_bytes
-            if taken and size_bytes > _REQUEST_BYTES_MAX:
+            if taken and (size_bytes > _REQUEST_BYTES_MAX or (one.until < hurried) is not (taken[0].until < hurried)):
                 break
             waiting.popleft()
             if one.until > now + LEFT_MIN_S:
                 taken.append(one)
             else:
-                one.answered(loading("the store does not answer, and the command was not sent"), NO_REVISION)
+                one.answered(loading(f"the command was not sent: {trouble}") if trouble else _NO_TIME, NO_REVISION)
         return taken
 
-    def _answered(self, sent: list[Waiting], future: asyncio.Future[CommandsResult]) -> None:
+    def _answered(self, sent: list[Waiting], sent_at: float, future: asyncio.Future[CommandsResult]) -> None:
         self._under_way -= 1
         store = self._store
         failure = None if future.cancelled() else future.exception()
@@ -184,7 +210,9 @@ class _Lane:
             for one in sent:
                 store.fail(one, failure, is_alone=len(sent) == 1)
         if self._waiting and not self._is_due:
-            self._send()
+            took_s = asyncio.get_running_loop().time() - sent_at
+            slow = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
+            self._send(slow if failure is None or isinstance(failure, Refused) else str(failure))
 
 
 def refusal(answer: bytes) -> bytes:
@@ -195,17 +223,32 @@ def refusal(answer: bytes) -> bytes:
 
 
 def loading(why: str) -> bytes:
-    """Return the reply for a command that surely did not run, and may run later."""
+    """Return the reply for a command that surely did not run, because the store is in trouble."""
     return LOADING + error(why)[1:]
+
+
+def not_run(why: str) -> bytes:
+    """Return the reply for a command that surely did not run, although the store may be healthy."""
+    return NOT_RUN + error(why)[1:]
+
+
+_NO_TIME = not_run(
+    f"its {TIMEOUT_S} s were used up in the gateway, by its own earlier steps or by the commands before it; if this "
+    "happens often, send less at a time"
+)
 
 
 def error_reply(failure: KvError) -> bytes:
     """Return the reply for an error of the store."""
+    if isinstance(failure, GatewayBusy):
+        return not_run(failure.message)
     if not isinstance(failure, (Refused, Unavailable)):  # only these two say that nothing has changed
         return error(f"ERR outcome unknown: {failure.message}")
     if isinstance(failure, Refused):
         if failure.code == "quota_exceeded":
-            return error("OOM command not allowed when used memory > 'maxmemory'.")
+            return error(
+                "OOM command not allowed when used memory > 'maxmemory'. Delete keys, or raise the store's quota"
+            )
         if failure.code in _NO_ACCESS_KEY:
             return error("NOAUTH Authentication required.")
         if failure.code == "access_denied":

@@ -17,3 +17,8 @@ read hid the key, another node could show it again."""
 
 REFUSED = b"refused "
 """The store refused the whole block. The text of the error follows."""
+
+STATISTICS = ((b"_STATISTICS",),)
+"""The commands of a read with which a gateway asks for statistics. The answer is a list in Redis's protocol: the bytes
+of all records of Redis keys, and for each database that has keys a list of its number, its keys, and those with a time
+to live. A database is left out, and the bytes are null, unless the client may read all that they count."""

@@ -151,6 +151,7 @@ class Shared:
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
     - `allowance`: what the request may still read to keep indexes of counts in shape.
+    - `count_keys`: returns the number of keys in a database without reading them. None: nobody has counted them.
     - `selected`: the database that the next command uses.
     - `rules`: the version of the log entry. Below `versions.WITH_WORK`, all messages are one record, of any size, and
       `portion` does not look at sizes.
@@ -162,6 +163,7 @@ class Shared:
         "_events",
         "allowance",
         "committed_ms",
+        "count_keys",
         "lives_from_ms",
         "messages",
         "now_ms",
@@ -181,6 +183,7 @@ class Shared:
         self.writes = writes
         self.seed = seed
         self.rules = versions.VERSION
+        self.count_keys: Callable[[int], int] | None = None
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.allowance = Allowance()

@@ -261,7 +261,10 @@ def scan(db: Database, args: Args) -> Reply:
 
 @command("DBSIZE", 1, NO_KEYS)
 def dbsize(db: Database, args: Args) -> Reply:
-    return sum(1 for _ in db.scan())
+    if db.shared.count_keys is None:
+        return sum(1 for _ in db.scan())
+    db.save()
+    return db.shared.count_keys(db.number)
 
 
 @command("RANDOMKEY", 1, NO_KEYS)

@@ -25,12 +25,13 @@ from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
 from kvstore.redis.view import STEP_US, TimeNotCommitted
+from kvstore.state import redis_counts
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
-from kvstore.work import TooMuchWork, Work, paced
+from kvstore.work import TooMuchWork, Work, pace, paced
 
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
@@ -48,6 +49,7 @@ _DAMAGED = answers.REFUSED + (
 _TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
 # The work of a block without its commands, and that to read or write a record by its key.
 _BLOCK_US, _RECORD_US = 10, 4
+_STATISTICS_US = 100  # with keys in all databases
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
@@ -97,6 +99,10 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
     for block in paced(request.blocks, 1):
         if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
             results.append(answers.AGAIN)
+            continue
+        if not moment.writes and block.commands == answers.STATISTICS:
+            results.append(redis_counts.shown(view.redis_counts(), rights))
+            pace(_STATISTICS_US)
             continue
         view.budget.next_request()
         try:
@@ -153,6 +159,8 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.lives_from_ms = max(now_ms, moment.now_ms)
     shared.rules = view.rules
+    if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT:
+        shared.count_keys = records.count_keys
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
@@ -242,6 +250,12 @@ class _Records:
         self.work.spend(_RECORD_US)
         self._replaced(key)
         self._writes[key] = None
+
+    def count_keys(self, database: int) -> int:
+        """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
+        self.work.spend(_RECORD_US + len(self._view.changes))
+        written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
+        return redis_counts.after(self._view.redis_counts(), written).keys[database]
 
     def new_id(self) -> bytes:
         # No other block that changes something has this revision.

@@ -132,11 +132,20 @@ class Epoch(msgspec.Struct, array_like=True, gc=False):
     size_bytes: int = 0
 
 
+class RedisCounts(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The size of all records of Redis keys. For each database, its keys, and those with a time to live."""
+
+    size_bytes: int
+    keys: list[int]
+    expires: list[int]
+
+
 class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The position of the state in the log. It is written with every entry.
 
     `outcomes_from` is the first log index whose `o` is needed to rebuild the sessions. `records_bytes` is the size of
     all current records with their keys. It is -1 in a new or restored state, until they are counted.
+    `redis_counts` is None then, and also if an older program has written the position (`redis_counts.py`).
     """
 
     format: int
@@ -149,6 +158,7 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcomes_from: int
     epoch: Epoch
     records_bytes: int = -1
+    redis_counts: RedisCounts | None = None
 
 
 # The events of one log entry, in order: key, revision, content, and so on. The list is flat because that is encoded

@@ -354,6 +354,7 @@ class Machine:
         records, sessions = self._records, self._sessions
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
+        redis_counts = view.redis_counts()
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
             replaced_bytes -= records.epochs[-1].size_bytes
@@ -377,6 +378,7 @@ class Machine:
             sessions.outcomes_from,
             epochs[-1],
             records_bytes,
+            redis_counts,
         )
         batch.put(M_POSITION, layout.encode(position))
         if epochs[-1].id != records.epochs[-1].id or epochs[0].id != records.epochs[0].id:
@@ -386,7 +388,7 @@ class Machine:
         if members is not None:
             batch.put(M_MEMBERS, members)
         self._storage.write(batch)
-        records.committed(view, epochs, records_bytes)
+        records.committed(view, epochs, records_bytes, redis_counts)
         self._leases.committed(view.leases)
         self._feed.committed(view, replaced_bytes)
         if position.compacted_revision > self._position.compacted_revision:

@@ -24,7 +24,9 @@ from cachetools import FIFOCache
 from msgspec import Struct
 
 from kvstore.protocol import defaults, versions
-from kvstore.state import layout
+from kvstore.protocol.model import prefix_end
+from kvstore.redis.database import REDIS_ROOT
+from kvstore.state import layout, redis_counts
 from kvstore.state.access import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
 from kvstore.state.layout import (
@@ -44,6 +46,7 @@ from kvstore.state.layout import (
     WITHIN_BATCH,
     Epoch,
     Position,
+    RedisCounts,
     check_format,
     escape,
     family_end,
@@ -139,6 +142,7 @@ class Records:
         "compacted_revision",
         "epochs",
         "records_bytes",
+        "redis_counts",
         "revision",
     )
 
@@ -160,6 +164,9 @@ class Records:
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
             self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
+        self.redis_counts = position.redis_counts or redis_counts.after(
+            redis_counts.NOTHING, ((key, None, packed) for key, packed in self.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
+        )
 
     @property
     def history_bytes(self) -> int:
@@ -476,10 +483,10 @@ class Records:
                 break
         return epochs
 
-    def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:
+    def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int, counts: RedisCounts) -> None:
         """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""
         self.absent.clear()
-        self.records_bytes = records_bytes
+        self.records_bytes, self.redis_counts = records_bytes, counts
         if epochs is not self.epochs:
             self.epochs = epochs
             self._first_revisions = [epoch.first_revision for epoch in epochs]
@@ -557,6 +564,7 @@ class Overlay:
 
     __slots__ = (
         "_base",
+        "_base_counts",
         "_base_revision",
         "_known",
         "_sorted",
@@ -576,7 +584,7 @@ class Overlay:
         self._base = base
         self.access = access
         self.leases = LeaseChanges(leases)
-        self._base_revision = base.revision
+        self._base_revision, self._base_counts = base.revision, base.redis_counts
         self.revision = base.revision
         self.version = version
         self.rules = versions.VERSION if rules is None else rules
@@ -657,6 +665,12 @@ class Overlay:
             return base
         self.budget.count_written(len(changed))
         return _patched(base, changed, reverse, self.budget)
+
+    def redis_counts(self) -> RedisCounts:
+        """Return the counts of Redis keys, with the changes of the entry so far. May pause."""
+        changes = self.changes.items() if len(self.changes) < _UNSORTED_MAX else paced(self.changes.items(), 1)
+        changed = ((key, one.before, one.record) for key, one in changes if key.startswith(REDIS_ROOT))
+        return redis_counts.after(self._base_counts, changed)
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:

@@ -15,7 +15,7 @@ import hiredis
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
-from kvstore.gateway.store import LOADING, NO_REVISION, TIMEOUT_S
+from kvstore.gateway.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import NO_LIST, error
 from kvstore.redis.run import find
@@ -58,6 +58,7 @@ class _Wait:
             self._is_woken = True
             return
         self._is_trying, self._is_woken = True, False
+        self._connection.began_at = self._connection.backend.now()
         if self._has_begun and not self._is_short:
             self._connection.renew()  # the client may have waited for hours
         again = [b"_WRITE_AGAIN" if self._writes else b"_READ_AGAIN"] if self._has_begun else []
@@ -92,6 +93,7 @@ class _Wait:
         """End the waiting. `why` is `timeout`, `error`, or empty if the client is gone."""
         self._end = error("UNBLOCKED client unblocked via CLIENT UNBLOCK") if why == "error" else b""
         if not self._is_trying:  # otherwise it may still get something, which must not be lost
+            self._connection.began_at = self._connection.backend.now()
             self._connection.answer(self._over(self._end or self._null))
 
 
@@ -99,7 +101,7 @@ def _give_back(connection: Connection, command: Command) -> None:
     """Run the command that undoes an attempt, until the store has done it. Do nothing if the command is empty."""
 
     def done(reply: bytes, _revision: int) -> None:
-        if reply.startswith(LOADING):
+        if reply.startswith((LOADING, NOT_RUN)):
             asyncio.get_running_loop().call_later(_GIVE_BACK_EVERY_S, _give_back, connection, command)
 
     if command:

@@ -18,13 +18,18 @@ VERSION = "7.0.15"
 """The version of Redis that this gateway behaves like. Some libraries use it to decide what they may send."""
 _DEFAULT_USER = b"default"
 _OK = b"+OK\r\n"
+# The beginnings of the codes with which a node and the gateway refuse each other.
+_NOT_THE_PASSWORD = ("tls_", "certificate_", "wrong_cluster", "version_mismatch")
 
 
 async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
     """Use the rights of an access key from now on. Raises `CommandError(WRONGPASS)` or `KvError`."""
     try:
         store = await connection.backend.authenticate(name.decode(), secret.decode(), connection.host)
-    except (UnicodeDecodeError, ValueError, Refused):
+    except (ValueError, Refused) as failure:
+        if isinstance(failure, Refused) and failure.code.startswith(_NOT_THE_PASSWORD):
+            why = "the gateway cannot connect to its cluster; correct its KVSTORE_URL or its certificates"
+            raise CommandError(f"ERR the password was not checked: {why} [{failure.code}]") from None
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.") from None
     if not connection.connections.has_place(connection, store):
         raise CommandError("ERR max number of clients reached")

@@ -2,21 +2,67 @@
 
 from __future__ import annotations
 
+import hiredis
+
 from kvstore.gateway.commands.client import VERSION
 from kvstore.gateway.connection import HANDLERS, Connection, handler
 from kvstore.gateway.matching import check_patterns, fitting
 from kvstore.gateway.requests import Command
-from kvstore.gateway.store import NO_REVISION
+from kvstore.gateway.statistics import Calls
+from kvstore.gateway.store import NO_REVISION, Counts
+from kvstore.protocol.model import Block
+from kvstore.redis import answers
 from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.registry import COMMANDS
+from kvstore.shares import ADMINS
+from kvstore.system.descriptors import current_limit, shares_of
 
 _OK = b"+OK\r\n"
+# The sections of INFO that need the store. All but `Keyspace` and `Memory` need it only to learn the client's rights.
+_WITH_COUNTS = frozenset({"clients", "memory", "stats", "commandstats", "errorstats", "keyspace"})
+_DEFAULT = frozenset({"server", "persistence", "replication", "cluster", *_WITH_COUNTS} - {"commandstats"})
 
 
 @handler("INFO", -1, is_local=True)
-def info(connection: Connection, args: Command) -> bytes:
-    backend, connections = connection.backend, connection.connections
+def info(connection: Connection, args: Command) -> bytes | None:
+    """Never fails: libraries send it when they connect, and some give up after an error."""
+
+    async def run() -> bytes:
+        await read_counts(connection)
+        return info_text(connection, args)
+
+    if _WITH_COUNTS.isdisjoint(_sections(args)):
+        return info_text(connection, args)
+    connection.work(run())
+    return None
+
+
+async def read_counts(connection: Connection) -> None:
+    """Ask the store for `Store.counts`. If it cannot answer, the last ones stay, and INFO shows their age."""
+    store = connection.store
+    answer, revision = await store.ask(Block(0, 2, answers.STATISTICS), writes=False, until=connection.until)
+    if answer[:1] == b"*":
+        reader = hiredis.Reader()
+        reader.feed(answer)
+        size_bytes, databases = reader.gets()
+        store.counts = Counts(size_bytes, databases, connection.backend.now())
+    elif revision != NO_REVISION:  # the access key has no right to Redis keys, or the node is of an older version
+        store.counts = None
+
+
+def info_text(connection: Connection, args: Command) -> bytes:
+    """Return the reply to INFO, with the counts that `read_counts` has got. Unknown and hidden fields are left out.
+
+    A client sees the statistics of the whole gateway if it may read all Redis keys, or if it controls the gateway.
+    Otherwise it sees only those of its own access key.
+    """
+    backend, connections, counts = connection.backend, connection.connections, connection.store.counts
+    size_bytes = None if counts is None else counts.size_bytes
+    sees_all = size_bytes is not None or _controls_gateway(connection)
+    counted = connections.all_statistics() if sees_all else connection.statistics
+    clients = [one for one in connections.by_id.values() if sees_all or one.statistics is counted]
+    uptime_s = int(backend.now() - backend.started_at)
     sections: dict[str, dict[str, object]] = {
         "Server": {
             "redis_version": VERSION,
@@ -24,34 +70,85 @@ def info(connection: Connection, args: Command) -> bytes:
             "arch_bits": 64,
             "run_id": backend.run_id,
             "tcp_port": backend.address.rpartition(":")[2],
-            "uptime_in_seconds": int(backend.now() - backend.started_at),
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
         },
         "Clients": {
-            "connected_clients": len(connections.by_id),
-            "blocked_clients": sum(one.cancel_wait is not None for one in connections.by_id.values()),
+            "connected_clients": len(clients),
+            "blocked_clients": sum(one.cancel_wait is not None for one in clients),
+            "maxclients": shares_of(current_limit()).clients,
         },
         "Memory": {
-            "used_memory": 0,
+            "used_memory": size_bytes,
+            "used_memory_human": None if size_bytes is None else _for_people(size_bytes),
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
-            "number_of_cached_scripts": backend.texts.count,
+            "number_of_cached_scripts": backend.texts.count if sees_all else None,
         },
-        "Persistence": {"loading": 0, "aof_enabled": 1, "aof_last_write_status": "ok"},
+        "Persistence": {
+            "loading": 0,
+            "rdb_bgsave_in_progress": 0,
+            "aof_enabled": 1,
+            "aof_rewrite_in_progress": 0,
+            "aof_last_write_status": "ok",
+        },
         "Stats": {
-            "total_connections_received": connections.accepted,
-            "pubsub_channels": len(backend.channels.channels),
+            "total_connections_received": counted.log_ins,
+            "total_commands_processed": sum(calls.run for calls in counted.calls.values()),
+            "total_net_input_bytes": counted.received_bytes,
+            "total_net_output_bytes": counted.sent_bytes,
+            "evicted_keys": 0,
+            "pubsub_channels": len(backend.channels.channels) if sees_all else None,
+            "total_error_replies": counted.errors.total(),
+            "keyspace_age_seconds": -1 if counts is None else int(backend.now() - counts.at),
         },
         "Replication": {"role": "master", "connected_slaves": 0},
+        "Commandstats": {f"cmdstat_{name.decode().lower()}": _calls_text(one) for name, one in counted.calls.items()},
+        "Errorstats": {f"errorstat_{code.decode()}": f"count={count}" for code, count in counted.errors.items()},
         "Cluster": {"cluster_enabled": 0},
+        "Keyspace": {
+            f"db{number}": f"keys={keys},expires={expires},avg_ttl=0"  # 0 is Redis's way to say that it is unknown
+            for number, keys, expires in (() if counts is None else counts.databases)
+        },
     }
-    wanted = {name.decode(errors="replace").lower() for name in args[1:]}
-    if wanted & {"all", "default", "everything"}:
-        wanted = set()
-    lines = []
+    wanted, lines = _sections(args), []
     for title, fields in sections.items():
-        if not wanted or title.lower() in wanted:
-            lines += [f"# {title}", *[f"{name}:{value}" for name, value in fields.items()], ""]
+        if title.lower() in wanted:
+            lines += [f"# {title}", *[f"{name}:{value}" for name, value in fields.items() if value is not None], ""]
     return connection.encode("\r\n".join(lines).encode())
+
+
+def _sections(args: Command) -> set[str]:
+    """Return the sections that an INFO asks for, in small letters."""
+    wanted = {name.decode(errors="replace").lower() for name in args[1:]} or {"default"}
+    if wanted & {"all", "everything"}:
+        return {*_DEFAULT, "commandstats"}
+    return wanted | _DEFAULT if "default" in wanted else wanted
+
+
+def _controls_gateway(connection: Connection) -> bool:
+    return connection.store is connection.backend.own or connection.store.caller == ADMINS
+
+
+def _calls_text(calls: Calls) -> str:
+    time_us = calls.time_s * 1e6
+    times = f"usec={time_us:.0f},usec_per_call={time_us / max(1, calls.run):.2f}"
+    return f"calls={calls.run},{times},rejected_calls={calls.rejected},failed_calls={calls.failed}"
+
+
+def _for_people(size_bytes: int) -> str:
+    """Return a size as Redis writes it, such as `1.50M`."""
+    power = min(4, max(0, size_bytes.bit_length() - 1) // 10)
+    return f"{size_bytes / 1024**power:.2f}{'BKMGT'[power]}" if power else f"{size_bytes}B"
+
+
+def _reset_statistics(connection: Connection) -> None:
+    """Reset the statistics of all clients. A client that does not control the gateway may not: others watch them."""
+    if not _controls_gateway(connection):
+        raise CommandError("NOPERM only an admin key may reset the statistics of a gateway")
+    connection.connections.accepted = 0
+    for statistics in connection.connections.statistics.values():
+        statistics.reset()
 
 
 # --- CONFIG -----------------------------------------------------------------------------------------------------------
@@ -103,6 +200,7 @@ def config(connection: Connection, args: Command) -> bytes | None:
     elif what == b"SET" and len(args) > 3 and len(args) % 2 == 0:
         return _set_config(connection, args[2:])
     elif what == b"RESETSTAT" and len(args) == 2:
+        _reset_statistics(connection)
         return _OK
     elif what in (b"GET", b"SET", b"RESETSTAT"):
         raise wrong_count(f"config|{what.decode().lower()}")

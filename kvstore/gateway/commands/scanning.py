@@ -1,4 +1,4 @@
-"""Commands that look at all keys or members, and may take several requests: SCAN and its like, DBSIZE and FLUSHDB."""
+"""Commands that look at all keys or members, and may take several requests: SCAN and its like, and FLUSHDB."""
 
 from __future__ import annotations
 
@@ -21,18 +21,6 @@ def scan(connection: Connection, args: Command) -> None:
     caller = connection.store.caller
     args[place] = cursors.to_name(caller, args[place])
     connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)
-
-
-@handler("DBSIZE", 1)
-def dbsize(connection: Connection, args: Command) -> None:
-    """Counts records, because that works for any number of keys. So a key counts until it is deleted, which happens
-    within a second or two after it has expired."""
-    prefix = connection.store.root + b"%d/" % connection.database
-
-    async def count() -> bytes:
-        return connection.encode((await connection.store.client.range(prefix=prefix, count_only=True)).count)
-
-    connection.work(count())
 
 
 @handler("FLUSHDB", -1)

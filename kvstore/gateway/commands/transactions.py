@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from kvstore.gateway.commands.information import info_text, read_counts
 from kvstore.gateway.connection import HANDLERS, Connection, Transaction, handler
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.replies import split
@@ -134,6 +135,18 @@ class _Execution:
 
     def _answered(self, answer: bytes, revision: int) -> None:
         connection = self._connection
+
+        async def after_counts() -> None:
+            await read_counts(connection)
+            self._finish(answer, revision)
+
+        if len(self._stored) != len(self._commands) and any(args[0].upper() == b"INFO" for args in self._commands):
+            connection.work(after_counts())
+        else:
+            self._finish(answer, revision)
+
+    def _finish(self, answer: bytes, revision: int) -> None:
+        connection = self._connection
         if answer == answers.CHANGED:
             reply = connection.encode(NO_LIST)
         elif answer == answers.TOO_LARGE:
@@ -146,6 +159,7 @@ class _Execution:
         else:
             if len(self._stored) != len(self._commands):
                 answer = self._with_local(split(answer))
+            connection.statistics.count_errors(self._commands, answer)
             reply = b"*%d\r\n%b" % (len(self._commands), answer)
             for args in self._commands:
                 if args[0].upper() == b"SELECT":
@@ -162,7 +176,8 @@ class _Execution:
             elif local_bytes > _LOCAL_BYTES_MAX:
                 replies.append(error("ERR not run: the replies before it are too large"))
             else:
-                replies.append(HANDLERS[args[0].upper()](self._connection, args) or b"")
+                name = args[0].upper()
+                replies.append((info_text if name == b"INFO" else HANDLERS[name])(self._connection, args) or b"")
                 local_bytes += len(replies[-1])
         return b"".join(replies)
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 from unittest import mock
 
 from kvstore.client.client import Client
-from kvstore.gateway.store import NO_REVISION, UNDER_WAY_MAX, Store
+from kvstore.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Block, CommandsResult, RunCommands
 from tests.fakes.gateway import OwnGateway
@@ -50,13 +50,27 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
     answer, revision = await late
-    assert answer.startswith(b"-LOADING ")
+    assert answer.startswith(NOT_RUN), "the store has answered at once, so it is not to blame"
+    assert b"store" not in answer
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
     assert request.blocks == (block(b"in time"),)
     assert timeout_s <= 30
     future.set_result(CommandsResult(2, (b":2\r\n",)))
     assert await in_time == (b":2\r\n", 2)
+    _, late = await ask(b"under way", 60), await ask(b"late", 0.1)
+    client.sent[-1][2].set_exception(Unavailable("no leader"))
+    assert (await late)[0].startswith(b"-LOADING the command was not sent: no leader")
+
+
+async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> None:
+    client = SilentClient()
+    store = Store(cast(Client, cast(Any, client)), b"", Random(1))
+    for seconds in (1.4, 60):
+        until_s = asyncio.get_running_loop().time() + seconds
+        store.run(block(b"n"), lambda *_: None, writes=True, size_bytes=1, until=until_s)
+    await until(lambda: client.sent)
+    assert client.sent[-1][1] > 30
 
 
 async def test_a_pipeline_is_not_sent_again_after_a_part_has_run() -> None:
@@ -102,13 +116,13 @@ async def test_nothing_runs_that_was_sent_together_with_a_command_that_got_loadi
 
 
 async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_has_run() -> None:
-    class WithoutRanges(SilentClient):
-        async def range(self, **options: object) -> None:
+    class WithoutReads(SilentClient):
+        async def get(self, key: bytes) -> None:
             raise Unavailable("no leader")
 
-    client = WithoutRanges()
+    client = WithoutReads()
     with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
-        running = asyncio.create_task(redis.run((b"INCR", b"n"), (b"DBSIZE",)))
+        running = asyncio.create_task(redis.run((b"INCR", b"n"), (b"SCRIPT", b"EXISTS", b"0" * 40)))
         await until(lambda: client.sent)
         client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
         assert str((await running)[-1]).startswith("ERR not run")
