@@ -1,115 +1,396 @@
 """A copy of records, on which scripts run before their changes go to the store.
 
-The copy gets its records when a command asks for them. It notes the revision of each key that was read. The changes
-take effect only if all these keys are unchanged by then, so a script that saw old records runs again.
+The copy notes the revision of each key that was read. The changes take effect only if all these keys are unchanged by
+then, so a script that saw old records runs again. The copy is a `View` (`kvstore/redis/view.py`), and is used in a
+sandbox.
 
-It is a `View` (`kvstore/redis/view.py`), and is used in a sandbox.
+A request to the store takes as long as fifty commands. So the copy gets many records with each:
+
+1. The first request brings the keys that the scripts have declared, and the ends of their lists and sorted sets.
+2. If a command misses a record, the copy **guesses** that there is none, and the script goes on. Later, one request
+   checks all guesses. If one was wrong, the scripts run again from their beginning, on all that the copy has by then.
+   So a script that deletes the 20,000 keys which a set names runs twice, and needs about ten requests.
+3. If a record is surely or probably there, a guess would be wrong. Then the script waits, and the request also brings
+   the records that it may need next: a page of members, or the keys of `expect`.
+
+Nothing of a run with a wrong guess counts: no reply, no change, no error. Such a run may ask for a key that the client
+may not read. The store refuses that as always, and the script gets the error only if it really reads this key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from heapq import merge
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
-from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvstore.gateway.requests import Command
-from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
-from kvstore.redis.database import table_id_of
+from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey
+from kvstore.redis import elements
+from kvstore.redis.database import Kind, decode_record, key_too_long
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.table import Large, members_of
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 
-# The first pages are small, because most commands stop early.
-_PAGE_MIN, _PAGE_MAX = 64, 4096
+# The first pages of a table are small, because most commands stop early.
+_PAGE_MIN, _PAGE_MAX = 64, 8192
+# The records that one request asks for, and the size of their keys. A node reads them in some tens of milliseconds.
+_ASKED_MAX, _ASKED_BYTES_MAX = 8192, 512 * 1024
+# If an answer was smaller than this, one of twice the size fits into a result.
+_SMALL_ANSWER_BYTES = 384 * 1024
 # Four times the budget of a node. More work would not end before the client gives up.
 _STEPS_MAX, _SPENT_BYTES_MAX = 4 * SCANNED_MAX, 4 * SCANNED_BYTES_MAX
 # The gateway also runs reads whose replies are too large for a node, such as HGETALL of a million fields.
 _WORK_US_MAX = 10 * WORK_US_MAX
+# A request to the store takes about as long as this much counted work.
+_REQUEST_US = 1000
+# A script that reads random keys would guess wrong for ever. Others need a run for each key in a chain.
+_RUNS_MAX = 12
+# A scan mostly finds something. So it is guessed to be empty only in a script that has waited for this many pages.
+_PAGES_WAITED_FOR = 8
+_ID_BYTES = 12
+_MADE_HERE = b"\xff" * 8  # the beginning of the id of a table that the store does not have
 
-Ask = Callable[[int, Command], Any]
-"""Runs a command that reads on a database of the store, and returns its reply as hiredis reads it."""
+Ask = Callable[[int, list[Command]], list[Any]]
+"""Runs a block of commands that read on a database of the store, and returns their replies as hiredis reads them.
+Raises `TooLarge`, `Denied` and `RequestRefused`."""
 
 
 class Changed(Exception):  # it says what has happened
     """A key has changed since the copy has met it. Begin again with a new copy."""
 
 
+class WrongGuess(Exception):  # it says what has happened
+    """The commands have not seen a record that is there. Call `Copy.begin`, and run them again."""
+
+
 class TooLarge(Exception):  # it says what has happened
     """The reply to `Ask` does not fit into a result. Ask for less."""
 
 
-class Copy:
+class Denied(RequestRefused):
+    """The store has refused the block of `Ask` because of something in it, such as a key that needs another right."""
+
+
+class _Page(NamedTuple):
+    """The first `size` records of `[start, end)`, or the last ones. A page of keys ends with its database."""
+
+    start: bytes
+    end: bytes
+    reverse: bool
+    size: int
+
+
+_Want = bytes | _Page
+"""A request can bring records by their keys, and pages."""
+
+
+class _Owner(NamedTuple):
+    """The key that a table belongs to. `info` is that of a list, and empty for other types."""
+
+    key: WatchedKey
+    info: bytes
+
+
+class _Fetched:
+    """The records of the store, as far as they are known. A record that is known never changes here."""
+
     def __init__(self, ask: Ask, root: bytes) -> None:
         self._ask = ask
+        self._root = root
+        self.members = members_of(root, b"")
+        self.prefix_bytes = len(self.members) + _ID_BYTES  # of the records of one table
+        self.records: dict[bytes, bytes | None] = {}
+        self.revisions: dict[bytes, int] = {}  # of the keys that are there
+        self.denied: dict[_Want, Denied] = {}
+        self.requests = self.now_ms = 0
+        # The starts and ends of the ranges whose records are all known, by turns.
+        self.bounds: list[bytes] = []
+        # The keys of these records, and those that the scripts have written. `order` sorts them in.
+        self._order: list[bytes] = []
+        self.unsorted: list[bytes] = []
+        self._owners: dict[bytes, _Owner] = {}  # by the prefix of the members
+
+    def knows(self, key: bytes) -> bool:
+        return key in self.records or bisect_right(self.bounds, key) % 2 == 1
+
+    def order(self) -> list[bytes]:
+        order, unsorted = self._order, self.unsorted
+        if len(unsorted) > _PAGE_MIN + len(order) // 16:
+            order[:] = sorted({*order, *unsorted})
+        else:
+            for key in unsorted:
+                at = bisect_left(order, key)
+                if at == len(order) or order[at] != key:
+                    order.insert(at, key)
+        unsorted.clear()
+        return order
+
+    def watched(self, key: bytes) -> WatchedKey:
+        """Return the database, the name and the revision of a key's record."""
+        number, _, name = key[len(self._root) :].partition(b"/")
+        return WatchedKey(int(number), name, self.revisions.get(key, 0))
+
+    def owner(self, member: bytes) -> _Owner:
+        """Return the key that the record of a member belongs to."""
+        return self._owners[member[: self.prefix_bytes]]
+
+    def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
+        """Get some keys, and up to `ends` members at the ends of those that are large. Raises `Denied`."""
+        keys = [self._root + b"%d/%b" % (database, name) for name in names]
+        if len(names) <= _ASKED_MAX and sum(map(len, names)) <= _ASKED_BYTES_MAX // 2:
+            commands = [[b"_RECORDS", *names], [b"_ENDS", b"%d" % ends, *names]]
+            try:
+                found, *rest = self._request(database, commands if names else commands[:1])
+            except TooLarge:
+                pass
+            else:
+                self._add_keys(keys, found[1::2], found[2::2])
+                for start, end, *page in rest[0] if rest and isinstance(rest[0], list) else ():  # new in version 10
+                    self.records.update(zip(page[::2], page[1::2], strict=True))
+                    self._add_range(start, end, page[::2])
+                return
+        self.fetch(keys)
+        for denial in self.denied.values():
+            raise denial
+
+    def fetch(self, wants: Iterable[_Want]) -> None:
+        """Get records and pages with few requests. If the store refuses one, note it in `denied`, and stop there."""
+        by_database: dict[int, list[_Want]] = {}
+        for want in wants:
+            key = want if isinstance(want, bytes) else want.start
+            place = self.owner(key).key if key.startswith(self.members) else self.watched(key)
+            by_database.setdefault(place.database, []).append(want)
+        for database, left in by_database.items():
+            most = _ASKED_MAX
+            while left:
+                part = _first_of(left, most)
+                try:
+                    size_bytes = self._fetch_part(database, part)
+                except TooLarge:
+                    most = max(1, len(part) // 4)
+                    if len(part) == 1:
+                        if isinstance(part[0], bytes) or part[0].size == 1:  # a record always fits, but not any name
+                            self.denied[part[0]] = Denied(key_too_long().text)
+                            return
+                        left[0] = part[0]._replace(size=max(1, part[0].size // 4))
+                except Denied as denial:
+                    most = len(part) // 2
+                    if not most:
+                        self.denied[part[0]] = denial
+                        return
+                else:
+                    del left[: len(part)]
+                    most *= 2 if size_bytes < _SMALL_ANSWER_BYTES else 1
+
+    def _fetch_part(self, database: int, wants: list[_Want]) -> int:
+        """Get records and pages with one request, and return about how many bytes they have."""
+        keys, pages = list[bytes](), list[_Page]()
+        members: dict[WatchedKey, list[bytes]] = {}
+        for want in wants:
+            if isinstance(want, _Page):
+                pages.append(want)
+            elif want.startswith(self.members):
+                members.setdefault(self.owner(want).key, []).append(want)
+            else:
+                keys.append(want)
+        name_at, place_at = len(self._root + b"%d/" % database), self.prefix_bytes
+        commands = [[b"_RECORDS", *[key[name_at:] for key in keys]]]
+        for owner, asked in members.items():
+            commands.append([b"_MEMBERS_AT", owner.key, b"%d" % owner.revision, *[key[place_at:] for key in asked]])
+        found, *replies = self._request(database, [*commands, *map(self._command_for, pages)])
+        if None in replies:
+            raise Changed
+        self._add_keys(keys, found[1::2], found[2::2])
+        for asked, values in zip(members.values(), replies, strict=False):
+            if isinstance(values, list):
+                self.records.update(zip(asked, values, strict=True))
+            else:  # the command is new in version 10
+                self.fetch([_Page(key, key + b"\0", False, 1) for key in asked])
+        for page, reply in zip(pages, replies[len(members) :], strict=True):
+            self._add_page(page, reply)
+        parts = [part for reply in (found, *replies) if isinstance(reply, list) for part in reply]
+        return 8 * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
+
+    def _request(self, database: int, commands: list[Command]) -> list[Any]:
+        """Ask the store. The first command is `_RECORDS`."""
+        self.requests += 1
+        replies = self._ask(database, commands)
+        self.now_ms = self.now_ms or replies[0][0]
+        return replies
+
+    def _command_for(self, page: _Page) -> Command:
+        start, end, reverse, size = page
+        if not start.startswith(self.members):
+            return [b"_KEYS", self.watched(start).key, b"%d" % size]
+        owner, prefix = self.owner(start).key, start[: self.prefix_bytes]
+        low, high = start[len(prefix) :], end[len(prefix) :] if end.startswith(prefix) else b""
+        return [b"_MEMBERS", owner.key, b"%d" % owner.revision, low, high, b"%d" % reverse, b"%d" % size]
+
+    def _add_page(self, page: _Page, found: list[Any]) -> None:
+        start, end, reverse, size = page
+        if start.startswith(self.members):
+            prefix = start[: self.prefix_bytes]
+            keys = [prefix + place for place in found[::2]]
+            self.records.update(zip(keys, found[1::2], strict=True))
+        else:
+            prefix = self._root + b"%d/" % self.watched(start).database
+            keys = [prefix + name for name in found[::3]]
+            self._add_keys(keys, found[1::3], found[2::3])
+        if len(keys) == size:
+            start, end = (keys[-1], end) if reverse else (start, keys[-1] + b"\0")
+        self._add_range(start, end, keys)
+
+    def _add_keys(self, keys: list[bytes], records: list[bytes | None], revisions: list[int]) -> None:
+        for key, record, revision in zip(keys, records, revisions, strict=True):
+            if not self.knows(key):
+                self.records[key] = record
+                if record is not None:
+                    self.revisions[key] = revision
+                    self._add_owner(key, record)
+
+    def _add_owner(self, key: bytes, record: bytes) -> None:
+        stored = decode_record(record)
+        if isinstance(stored.body, Large):
+            prefix = self.members + stored.body.id
+            # The key was renamed. The members that came under its old name may be old, and that name is not watched.
+            if prefix in self._owners:
+                raise Changed
+            self._owners[prefix] = _Owner(self.watched(key), stored.info if stored.kind == Kind.LIST else b"")
+
+    def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
+        """Note that these are all records of `[start, end)`."""
+        if start < end:
+            order, bounds = self.order(), self.bounds
+            low, high = bisect_left(order, start), bisect_left(order, end)
+            order[low:high] = sorted({*order[low:high], *keys} if low < high else keys)
+            low, high = bisect_left(bounds, start), bisect_right(bounds, end)
+            bounds[low:high] = [start][low % 2 :] + [end][high % 2 :]
+
+
+def _first_of(wants: list[_Want], most: int) -> list[_Want]:
+    """Return the first wants that one request can ask for: at least one, and at most `most`."""
+    records = size_bytes = 0
+    for at, want in enumerate(wants[:most]):
+        records += 1 if isinstance(want, bytes) else want.size // 4 + 1  # most pages are not full
+        size_bytes += len(want) if isinstance(want, bytes) else 2 * len(want.end) + len(want.start)
+        if at and (records > _ASKED_MAX or size_bytes > _ASKED_BYTES_MAX):
+            return wants[:at]
+    return wants[:most]
+
+
+class Copy:
+    def __init__(self, ask: Ask, root: bytes) -> None:
+        self._fetched = fetched = _Fetched(ask, root)
+        self._root = root
+        self._own = root + b"*"  # the beginning of all records that are not keys
+        self._made_here = fetched.members + _MADE_HERE
+        self._expected: dict[bytes, None] = {}
+        self._page_sizes: dict[bytes, int] = {}  # the next one, by the prefix of a table or the end of a database
+        self._misses = self._pages = self._wasted_us = 0
+        self.runs = 0
+        """How often the commands had to run again."""
+        self.begin(may_guess=False)
+
+    def begin(self, *, may_guess: bool) -> None:
+        """Forget what the commands have read and changed. The records of the store stay."""
+        self._may_guess = may_guess and self.runs < _RUNS_MAX
         self.work = Work()
         self.work.allow(_WORK_US_MAX)
-        self._root = root
-        self._records: dict[bytes, bytes | None] = {}
         self._changes: dict[bytes, bytes | None] = {}
-        self._tables: dict[bytes, WatchedKey] = {}  # id -> the key that it belongs to
-        self._listed: dict[bytes, tuple[bytes, int]] = {}  # record key -> record and revision, of keys that were listed
+        self._read: dict[bytes, None] = {}
+        self._guessed: dict[_Want, None] = {}
         self._ids = count(1)
-        self._steps = self._spent_bytes = 0
-        self.watched: dict[tuple[int, bytes], WatchedKey] = {}
+        self._steps = self._spent_bytes = self._check_at_us = 0
+
+    @property
+    def watched(self) -> tuple[WatchedKey, ...]:
         """The keys that were read, with their revisions."""
-        self.requests = 0
+        return tuple(map(self._fetched.watched, self._read))
+
+    @property
+    def requests(self) -> int:
         """How often the store was asked. After a single time, everything that was read is of one moment."""
-        self.now_ms = 0
+        return self._fetched.requests
+
+    @property
+    def now_ms(self) -> int:
         """The time of the store when it was asked first."""
+        return self._fetched.now_ms
 
-    def load(self, database: int, names: Sequence[bytes]) -> None:
-        """Copy some keys of a database."""
-        self.requests += 1
-        try:
-            now_ms, *found = self._ask(database, [b"_RECORDS", *names])
-        except TooLarge:  # a single one always fits
-            self.load(database, names[: len(names) // 2])
-            self.load(database, names[len(names) // 2 :])
-            return
-        self.now_ms = self.now_ms or now_ms
-        for name, record, revision in zip(names, found[::2], found[1::2], strict=True):
-            if (database, name) not in self.watched:
-                self._add(database, name, record, revision)
+    def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
+        """Copy some keys of a database, and `ends` members at the ends of each list and sorted set. Call this before
+        any command runs, once for each database. Raises `RequestRefused`."""
+        self._fetched.load(database, names, ends)
 
-    def _add(self, database: int, name: bytes, record: bytes | None, revision: int) -> None:
-        watched = self.watched[database, name] = WatchedKey(database, name, revision)
-        self._records[self._root + b"%d/%b" % (database, name)] = record
-        table_id = table_id_of(record) if record is not None else b""
-        if table_id:
-            self._tables[table_id] = watched
+    def expect(self, database: int, names: Iterable[bytes]) -> None:
+        """Name keys that are probably there, and needed. If a command misses one of them, all are fetched."""
+        prefix = self._root + b"%d/" % database
+        self._expected.update(dict.fromkeys([prefix + name for name in names]))
+
+    def check_guesses(self) -> None:
+        """Return if all guesses so far were right. Raises `WrongGuess`, `Changed` and `RequestRefused`."""
+        if self._guessed:
+            self._wait_for(())
+
+    def check_old_guesses(self) -> None:
+        """Check the guesses if the commands have made no new one for long. After a wrong one, a loop may never end."""
+        if self._guessed and self.work.done_us > self._check_at_us:
+            self._wait_for(())
 
     # --- View ---------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         if key in self._changes:
             return self._changes[key]
-        if key not in self._records:
-            self._fetch(key)
-        return self._records[key]
+        fetched = self._fetched
+        if not fetched.knows(key):
+            self._miss(key)
+        record = fetched.records.get(key)
+        if not key.startswith(self._own):
+            self._read[key] = None
+        return record
 
     def revision(self, key: bytes) -> int:
-        database, name = self._place(key)
-        return self.watched[database, name].revision
+        return self._fetched.revisions.get(key, 0)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        changes = self._changes
-        changed = [(key, value) for key, value in changes.items() if key >= start and (not end or key < end)]
-        changed.sort(reverse=reverse)
-        stored = ((key, value) for key, value in self._stored(start, end, reverse) if key not in changes)
-        for key, value in merge(stored, changed, key=itemgetter(0), reverse=reverse):
-            if value is not None:
-                yield key, value
+        fetched, changes, is_first = self._fetched, self._changes, True
+        if start.startswith(self._own) and not start.startswith(fetched.members):
+            raise RequestRefused("ERR this command is not allowed in a script")
+        while start < end:
+            low, high = start, end
+            if not start.startswith(self._made_here):
+                at = bisect_left(fetched.bounds, end) if reverse else bisect_right(fetched.bounds, start)
+                if at % 2:
+                    low, high = max(start, fetched.bounds[at - 1]), min(end, fetched.bounds[at])
+                elif self._miss_page(start, end, reverse, may_guess=is_first):
+                    is_first = False
+                    continue
+                else:
+                    return
+            order = fetched.order()
+            first, stop = bisect_left(order, low), bisect_left(order, high)
+            if stop - first > _PAGE_MIN:  # most commands stop early, and `order` may change between two records
+                first, stop = (stop - _PAGE_MIN, stop) if reverse else (first, first + _PAGE_MIN)
+                low, high = (order[first], high) if reverse else (low, order[stop])
+            for key in reversed(order[first:stop]) if reverse else order[first:stop]:
+                value = changes[key] if key in changes else fetched.records.get(key)
+                if value is not None:
+                    yield key, value
+            start, end = (start, low) if reverse else (high, end)
+            is_first = False
 
     def put(self, key: bytes, value: bytes) -> None:
         self._changes[key] = value
+        self._fetched.unsorted.append(key)
 
     def delete(self, key: bytes) -> None:
         self._changes[key] = None
 
     def new_id(self) -> bytes:
         # The store chooses another one. Here it only has to differ from all others.
-        return b"\xff" * 8 + next(self._ids).to_bytes(4, "big")
+        return _MADE_HERE + next(self._ids).to_bytes(4, "big")
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         self._steps += steps
@@ -117,87 +398,73 @@ class Copy:
         if self._steps > _STEPS_MAX or self._spent_bytes > _SPENT_BYTES_MAX:
             raise RequestRefused(TooMuchWork.text)
 
-    # --- reading the store --------------------------------------------------------------------------------------------
+    # --- records that are not known yet -------------------------------------------------------------------------------
 
-    def _place(self, key: bytes) -> tuple[int, bytes]:
-        """Return the database and the name of a key's record."""
-        number, _, name = key.removeprefix(self._root).partition(b"/")
-        return int(number), name
+    def _miss(self, key: bytes) -> None:
+        """Get a record, or guess that there is none."""
+        fetched = self._fetched
+        if key.startswith(self._own):
+            if not key.startswith(fetched.members) or key.startswith(self._made_here):
+                return  # such as the settings, which change nothing here
+            if info := fetched.owner(key).info:
+                first, end = elements.bounds(info)
+                row = key[: -len(first)]
+                if row + first <= key < row + end:  # an element of a list. Its neighbours will be next
+                    size = self._next_page_size(key[: fetched.prefix_bytes])
+                    self._wait_for([_Page(key, row + end, False, size), _Page(row + first, key, True, size)])
+        elif key in self._expected:
+            expected, self._expected = self._expected, {}
+            self._wait_for([one for one in expected if not fetched.knows(one)])
+        while not fetched.knows(key) and not self._guess(key):
+            self._need(key)
 
-    def _fetch(self, key: bytes) -> None:
-        """Copy one record."""
-        end = key.removeprefix(self._root)
-        if end.startswith(b"*members/"):
-            for _ in self._members(key, key + b"\0", False):
-                return
-            self._records[key] = None
-        elif end.startswith(b"*"):
-            self._records[key] = None  # the settings, which change nothing here
-        else:
-            database, name = self._place(key)
-            if key in self._listed:
-                self._add(database, name, *self._listed[key])
-            else:
-                self.load(database, [name])
+    def _miss_page(self, start: bytes, end: bytes, reverse: bool, *, may_guess: bool) -> bool:
+        """Get a page of a range. Returns False if the range is guessed to be empty instead."""
+        is_table = start.startswith(self._own)
+        may_guess = may_guess and is_table and self._pages >= _PAGES_WAITED_FOR
+        if may_guess and self._guess(_Page(start, end, reverse, _PAGE_MIN)):
+            return False
+        self._pages += 1
+        size = self._next_page_size(start[: self._fetched.prefix_bytes] if is_table else end)
+        self._need(_Page(start, end, reverse, size))
+        return True
 
-    def _stored(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield records of the store: members of a table, or keys of a database."""
-        place = start.removeprefix(self._root)
-        if place.startswith(b"*members/"):
-            return self._members(start, end, reverse)
-        if place.startswith(b"*"):
-            raise RequestRefused("ERR this command is not allowed in a script")
-        return self._keys(start)
+    def _next_page_size(self, prefix: bytes) -> int:
+        size = self._page_sizes.get(prefix, _PAGE_MIN)
+        self._page_sizes[prefix] = min(8 * size, _PAGE_MAX)
+        return size
 
-    def _members(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        id_at = len(self._root + b"*members/")
-        prefix = start[: id_at + 12]
-        key = self._tables.get(prefix[id_at:])
-        if key is None:
-            return  # the table was made here, so the store has nothing of it
-        low = start[len(prefix) :]
-        high = b"" if not end or end == prefix_end(prefix) else end[len(prefix) :]
-        order = b"1" if reverse else b"0"
-        size = 1 if end == start + b"\0" else _PAGE_MIN
-        while True:
-            command = [b"_MEMBERS", key.key, b"%d" % key.revision, low, high, order]
-            found, size = self._page(key.database, command, size)
-            if found is None:
-                raise Changed
-            names = found[::2]
-            for name, value in zip(names, found[1::2], strict=True):
-                self._records[prefix + name] = value
-                yield prefix + name, value
-            if len(names) < size:
-                return
-            if reverse:
-                high = names[-1]
-                if not high:
-                    return
-            else:
-                low = names[-1] + b"\0"
-            size = min(4 * size, _PAGE_MAX)
+    def _guess(self, want: _Want) -> bool:
+        """Guess that there is nothing. Returns False if it is better to wait for the store."""
+        if want in self._guessed:
+            return True
+        self._misses += 1
+        done_us = self.work.done_us
+        # The runs that are thrown away must not take much more time than a request for each miss would. And a script
+        # that has done much already may not have the time to run twice.
+        is_too_dear = self._wasted_us + done_us // 64 > _REQUEST_US * (16 + self._misses)
+        # A loop that looks for the first key that is there would make guesses for ever.
+        is_enough = len(self._guessed) >= 256 + 4 * len(self._fetched.records)
+        if not self._may_guess or is_too_dear or is_enough or want in self._fetched.denied:
+            return False
+        self._guessed[want] = None
+        self._check_at_us = done_us + done_us // 4 + 4 * _REQUEST_US
+        return True
 
-    def _keys(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys of a database, to its end."""
-        database, low = self._place(start)
-        prefix, size = self._root + b"%d/" % database, _PAGE_MIN
-        while True:
-            found, size = self._page(database, [b"_KEYS", low], size)
-            names = found[::3]
-            for name, record, revision in zip(names, found[1::3], found[2::3], strict=True):
-                self._listed[prefix + name] = record, revision
-                yield prefix + name, record
-            if len(names) < size:
-                return
-            low = names[-1] + b"\0"
-            size = min(4 * size, _PAGE_MAX)
+    def _need(self, want: _Want) -> None:
+        """Ask for something that a command waits for. Raises `Denied` if the store refuses it."""
+        denied = self._fetched.denied
+        self._wait_for(() if want in denied else [want])
+        if want in denied:
+            raise denied[want]
 
-    def _page(self, database: int, command: Command, size: int) -> tuple[Any, int]:
-        """Ask for a page of this size, or a smaller one if that is too large. Returns the reply, and the size."""
-        while True:
-            self.requests += 1
-            try:
-                return self._ask(database, [*command, b"%d" % size]), size
-            except TooLarge:
-                size //= 2
+    def _wait_for(self, wants: Sequence[_Want]) -> None:
+        """Check the guesses, and get the wants with the same request, unless the store refuses one of them."""
+        fetched, guessed, self._guessed = self._fetched, self._guessed, {}
+        fetched.fetch([*guessed, *[one for one in wants if isinstance(one, bytes) or one.start < one.end]])
+        if not all(
+            isinstance(one, bytes) and fetched.knows(one) and fetched.records.get(one) is None for one in guessed
+        ):
+            self.runs += 1
+            self._wasted_us += self.work.done_us
+            raise WrongGuess

@@ -68,13 +68,17 @@ class _Script(Struct):
 
 
 class Scripts:
-    """Lua, for one thread at a time. No script sees anything of the one before."""
+    """Lua, for one thread at a time. No script sees anything of the one before.
+
+    While a script runs, `while_busy` is called about every 10 ms. Its exceptions end the script, as with `call`.
+    """
 
     def __init__(self, *, memory_bytes_max: int = _MEMORY_BYTES_MAX, seconds_max: float = _SECONDS_MAX) -> None:
         self._memory_bytes_max = memory_bytes_max
         self._half = memory_bytes_max // 2
         self._seconds_max = seconds_max
         self._call: Call = _nobody
+        self.while_busy: Callable[[], None] | None = None
         self._may_write = False
         self._protocol = 2
         self._until = inf
@@ -331,11 +335,15 @@ class Scripts:
 
     def _is_time_over(self) -> bool:
         """Return whether Lua has to end the script now."""
-        if monotonic() <= self._until:
-            return False
-        self._failure = self._failure or self._too_long()
-        self._is_over = True
-        return True
+        try:
+            if self._failure is None and self.while_busy is not None and self._until < inf:
+                self.while_busy()
+        except BaseException as failure:  # the script could catch it
+            self._failure = failure
+        if monotonic() > self._until:
+            self._failure = self._failure or self._too_long()
+        self._is_over = self._failure is not None
+        return self._is_over
 
     def _digest(self, text: bytes) -> bytes | None:
         """Return the SHA-1 of a text, or None if there is too little memory for it."""

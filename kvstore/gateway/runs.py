@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
 
 import hiredis
 from msgspec import Struct
 
-from kvstore.gateway.copy import Changed, Copy, TooLarge
+from kvstore.gateway.copy import Changed, Copy, Denied, TooLarge, WrongGuess
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
+from kvstore.gateway.hints import Calls, Hints
 from kvstore.gateway.libraries import Library, find_function, unpacked
 from kvstore.gateway.lua import Call, Scripts
 from kvstore.gateway.lua_values import decoded
@@ -34,8 +36,14 @@ from kvstore.work import TooMuchWork
 EVAL = {b"EVAL": False, b"EVAL_RO": True}
 """The commands that bring the text of a script, and whether they only read."""
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
+_RUN_CODE = frozenset({*EVAL, *CALL_FUNCTIONS})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
+
+# The first request brings this many members from the end of a queue, and two more for each script.
+_ENDS_MIN = 6
+# Lua tells that it is still busy after about this time.
+_BUSY_US = 10_000
 
 _log = logging.getLogger("kvstore")
 
@@ -127,11 +135,11 @@ def keys_of(args: Command) -> Sequence[bytes]:
     return args[3 : 3 + count]
 
 
-def carry_out(task: Task, scripts: Scripts, ask: Ask) -> Outcome:
+def carry_out(task: Task, scripts: Scripts, hints: Hints, ask: Ask) -> Outcome:
     """Do a task, and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
-            return _Runner(task, scripts, ask).run()
+            return _Runner(task, scripts, hints, ask).run()
         if task.is_library:
             return Checked(scripts.check_library(task.code))
         scripts.check(task.code)
@@ -145,29 +153,82 @@ def carry_out(task: Task, scripts: Scripts, ask: Ask) -> Outcome:
     except Exception:
         _log.exception("a script failed because of a bug")
         return Failed(INTERNAL_ERROR)
+    finally:
+        scripts.while_busy = None
 
 
 class _Runner:
-    def __init__(self, task: Run, scripts: Scripts, ask: Ask) -> None:
+    def __init__(self, task: Run, scripts: Scripts, hints: Hints, ask: Ask) -> None:
         self._task = task
         self._scripts = scripts
+        scripts.while_busy = self._while_busy
+        self._hints = hints
         self._ask = ask
+        self._copy = Copy(self._ask_store, task.root)
         self._commands: list[tuple[bytes, ...]] = []
         self._selected = 0  # the database that the store will use for the next command
+        self._busy_at_us = -1  # the work that was done when Lua last told that it is busy
 
     def run(self) -> Done:
         """Raises `Changed` and `RequestRefused`."""
-        task = self._task
-        copy = Copy(self._ask_store, task.root)
+        task, copy = self._task, self._copy
         keys: dict[int, list[bytes]] = {}
+        calls: dict[tuple[int, int], Calls] = {}
         for part in task.parts:
             keys.setdefault(part.database, []).extend(part.keys)
+            if len(part.commands) == 1 and part.commands[0][0].upper() in _RUN_CODE:
+                place = hash(part.commands[0][1]), part.database
+                calls.setdefault(place, Calls(*place, [])).keys.append(part.keys)
         for database, names in keys.items():  # even without names: the store refuses a client that has no rights
-            copy.load(database, list(dict.fromkeys(names)))
+            copy.load(database, list(dict.fromkeys(names)), _ENDS_MIN + 2 * len(task.parts))
         calls_functions = any(command[0].upper() in CALL_FUNCTIONS for part in task.parts for command in part.commands)
         # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
         libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if calls_functions else []
-        shared = Shared(copy, task.root, copy.now_ms, copy.now_ms, task.seed, writes=True)
+        shared = self._begin(may_guess=False)
+        for one in calls.values():
+            copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
+        while (replies := self._try(libraries)) is None:
+            pass  # `Copy` limits the number of wrong guesses
+        done = Done(replies, self._commands, copy.watched, copy.requests, copy.now_ms)
+        if copy.runs:
+            shared = self._begin(may_guess=False)
+            with suppress(Changed):  # then the result is too old as well, and the store will say so
+                for one in calls.values():
+                    self._hints.learn(one, shared.database(one.database), done.watched)
+        return done
+
+    def _begin(self, *, may_guess: bool) -> Shared:
+        """Return the records as they are in the store."""
+        task, copy = self._task, self._copy
+        copy.begin(may_guess=may_guess)
+        self._commands, self._selected = [], 0
+        return Shared(copy, task.root, copy.now_ms, copy.now_ms, task.seed, writes=True)
+
+    def _try(self, libraries: list[Library]) -> list[bytes] | None:
+        """Run all parts, and return their replies. Returns None if the copy has guessed wrong."""
+        try:
+            try:
+                replies = self._run_parts(self._begin(may_guess=True), libraries)
+            except (WrongGuess, Changed):
+                raise
+            except Exception:
+                self._copy.check_guesses()  # after a wrong one, a command may fail in any way
+                raise
+            self._copy.check_guesses()
+        except WrongGuess:
+            return None
+        return replies
+
+    def _while_busy(self) -> None:
+        """Count the time in which a script has called no command as work. It may be in a loop of a wrong guess."""
+        work = self._copy.work
+        if work.done_us == self._busy_at_us:
+            work.spend(_BUSY_US)
+            self._copy.check_old_guesses()
+        self._busy_at_us = work.done_us
+
+    def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
+        task = self._task
         all_replies, room_bytes = [], REPLY_BYTES_MAX
         for part in task.parts:
             shared.selected = shared.database(part.database)
@@ -182,7 +243,7 @@ class _Runner:
                         raise RequestRefused(_TOO_LARGE) from None  # alone, it may fit
                     replies.append(error(_TOO_LARGE))
             all_replies.append(b"".join(replies))
-        return Done(all_replies, self._commands, tuple(copy.watched.values()), copy.requests, copy.now_ms)
+        return all_replies
 
     def _run_command(self, shared: Shared, libraries: list[Library], command: Command) -> Reply:
         name, selected = command[0].upper(), shared.selected
@@ -207,6 +268,7 @@ class _Runner:
 
     def _call(self, shared: Shared, args: Command) -> Reply:
         """Run a command on the copy. If it writes, note it for the store."""
+        self._copy.check_old_guesses()
         number, place = shared.selected.number, WITH_CURSOR.get(args[0].upper())
         if place is None or len(args) <= place:
             reply = run_one(shared, args)
@@ -222,14 +284,16 @@ class _Runner:
             self._commands.append(tuple(args))
         return reply
 
-    def _ask_store(self, database: int, command: Command) -> Any:
-        """Run a command that reads on the store, and return its reply. Raises `TooLarge` and `RequestRefused`."""
-        reply = self._ask(Question("store", database=database, commands=[command]))
-        if reply == answers.TOO_LARGE:
+    def _ask_store(self, database: int, commands: list[Command]) -> list[Any]:
+        """Run commands that read on the store, as `Ask` in `copy.py` says."""
+        answer = self._ask(Question("store", database=database, commands=commands))
+        if answer == answers.TOO_LARGE:
             raise TooLarge
+        if answer[:1].isalpha():
+            raise Denied(decoded(refusal(answer)[1:].rstrip()))
         reader = hiredis.Reader()
-        reader.feed(_unless_error(refusal(reply) if reply[:1].isalpha() else reply))
-        return reader.gets()
+        reader.feed(_unless_error(answer))
+        return [reader.gets() for _ in commands]
 
 
 def _unless_error(answer: bytes) -> bytes:

@@ -25,6 +25,7 @@ from typing import Protocol
 
 from msgspec import DecodeError, Struct, msgpack, structs
 
+from kvstore.gateway.hints import Hints
 from kvstore.gateway.lua import Scripts
 from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import EVAL, Failed, Outcome, Question, Run, Task, carry_out
@@ -289,7 +290,7 @@ def _serve() -> None:
         most = _MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, _MEMORY_BYTES_MAX)
         resource.setrlimit(resource.RLIMIT_AS, (most, most))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    scripts = Scripts()
+    scripts, hints = Scripts(), Hints()
     texts: list[bytes] = []
     with socket.socket(fileno=0) as gateway:
         try:
@@ -299,7 +300,7 @@ def _serve() -> None:
                 texts[order.kept :] = order.texts
                 task = _with_scripts(order.task, lambda number: texts[int(number)])
                 signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
-                _send(gateway, msgpack.encode(carry_out(task, scripts, partial(_ask, gateway))))
+                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, partial(_ask, gateway))))
         except (OSError, MemoryError):
             return  # the gateway has ended, or tells the client
 

@@ -4,21 +4,32 @@
 |---|---|
 | `_RECORDS key …` | the time in ms, then for each key its record (or null) and its revision |
 | `_MEMBERS key revision start end reverse count` | members of a large key, or null if it has another revision |
+| `_MEMBERS_AT key revision place …` | the value (or null) of each of these members, or null as above |
+| `_ENDS count key …` | ranges with up to `count` members at the ends of large lists and sorted sets |
 | `_KEYS start count` | for each key of the database: its name, record and revision |
 | `_REVISIONS key …` | the revisions of the keys, for WATCH |
 
-`start` and `end` are the ends of record keys. An empty `end` means: no upper bound.
+`start`, `end` and `place` are the ends of record keys. An empty `end` means: no upper bound.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
+from typing import cast
 
-from kvstore.protocol.model import prefix_end
-from kvstore.redis.database import Database, Key
-from kvstore.redis.registry import ALL, NO_KEYS, Args, command
-from kvstore.redis.reply import Reply
-from kvstore.redis.table import members_of
+from kvstore.protocol import versions
+from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
+from kvstore.redis import elements, scores
+from kvstore.redis.database import Database, Key, Kind, decode_record
+from kvstore.redis.registry import ALL, NO_KEYS, Args, Keys, command
+from kvstore.redis.reply import Reply, ReplyTooLarge
+from kvstore.redis.table import Large, Table, members_of
+from kvstore.redis.view import View
+
+# Nobody knows whether a script will need the members of `_ENDS`. So they may take only about a millisecond.
+_ENDS_BYTES_MAX = 128 * 1024
+_END_OVERHEAD_BYTES = 64  # of a member
 
 
 @command("_RECORDS", -1, ALL)
@@ -43,6 +54,74 @@ def members(db: Database, args: Args) -> Reply:
     for record_key, value in islice(found, int(count)):
         page += (record_key[len(prefix) :], value)
     return page
+
+
+@command("_MEMBERS_AT", -4, since=versions.WITH_REDIS_LOAD)
+def members_at(db: Database, args: Args) -> Reply:
+    key = _key_at(db, args[0], int(args[1]))
+    if key is None or not key.table.stored_id:
+        return None
+    prefix, view = members_of(db.shared.root, key.table.stored_id), db.shared.view
+    values, size_bytes = [], 0
+    for place in args[2:]:
+        values.append(value := view.get(prefix + place))
+        size_bytes += len(value or b"")
+        if size_bytes > RESULT_BYTES_MAX:
+            raise ReplyTooLarge
+    return values
+
+
+@command("_ENDS", -3, Keys(2, -1), since=versions.WITH_REDIS_LOAD)
+def ends(db: Database, args: Args) -> Reply:
+    """Return a list for each range: its start and its end, then the key and the value of each record in it."""
+    count, noted = int(args[0]), _NotedScans(db.shared.view)
+    for name in args[1:]:
+        found = db.find(name)
+        if found is None or found.kind not in (Kind.LIST, Kind.SORTED_SET) or found.table.is_small:
+            continue
+        body = decode_record(db.record(name) or b"").body
+        assert isinstance(body, Large), "the table is not small"
+        key = Key(name, found.kind, Table(cast(View, noted), db.shared.root, body))
+        key.info = found.info
+        # Queues take the lowest scores.
+        for reverse in (False, True) if key.kind == Kind.LIST and key.table.count > count else (False,):
+            for _ in islice(outermost(key, reverse), count):
+                pass
+    return noted.ranges
+
+
+def outermost(key: Key, reverse: bool) -> Iterator[bytes]:
+    """Yield the elements of a list, or the members of a sorted set, from one end on. Other types have none."""
+    if key.kind == Kind.LIST:
+        return (element for _, element in elements.scan(key, reverse=reverse))
+    if key.kind == Kind.SORTED_SET and not reverse:
+        return (member for member, _ in scores.scan(key))
+    return iter(())
+
+
+class _NotedScans:
+    """The part of a `View` that the scan of a table needs. It notes the records, and finds no more if it has enough."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self.work, self.get, self.spend = view.work, view.get, view.spend
+        self._room_bytes = _ENDS_BYTES_MAX
+        self.ranges: list[list[bytes]] = []
+
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        self._room_bytes -= len(start) + len(end) + 16 * _END_OVERHEAD_BYTES
+        if self._room_bytes < 0:
+            return
+        noted = [end, end] if reverse else [start, start]
+        self.ranges.append(noted)
+        for key, value in self._view.scan(start, end, reverse):
+            self._room_bytes -= len(key) + len(value) + _END_OVERHEAD_BYTES
+            if self._room_bytes < 0:
+                return
+            noted += (key, value)
+            noted[:2] = (key, end) if reverse else (start, key + b"\0")
+            yield key, value
+        noted[:2] = start, end
 
 
 def _key_at(db: Database, name: bytes, revision: int) -> Key | None:

@@ -487,12 +487,6 @@ class Database:
             self.notify("n", "new", name)
 
 
-def table_id_of(record: bytes) -> bytes:
-    """Return the id of the table that a key's record names, or empty if its members are in the record itself."""
-    body = decode_record(record).body
-    return body.id if isinstance(body, Large) else b""
-
-
 def key_too_long() -> CommandError:
     return CommandError(f"ERR a key may have {KEY_NAME_BYTES_MAX} bytes")
 

@@ -45,6 +45,12 @@ def _position(name: bytes) -> int:
     return int.from_bytes(name, "big")
 
 
+def bounds(info: bytes) -> tuple[bytes, bytes]:
+    """Return `[start, end)` for the names of all elements of the list with this `info`."""
+    first, last, _ = _INFO.unpack(info)
+    return _name(first), _name(last + 1)
+
+
 # --- both ends --------------------------------------------------------------------------------------------------------
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from kvstore.protocol.versions import VERSION
 from kvstore.redis import (  # noqa: F401  # they add commands
     bits,
     copies,
@@ -35,11 +36,11 @@ _SHOWN_BYTES_MAX = 128
 _COMMAND_US = 8
 
 
-def find(args: Args, *, is_hidden: bool = False) -> Command:
-    """Return the command that the arguments name. Raises `CommandError` if there is none, if `is_hidden`, or if
-    it takes another number of arguments."""
+def find(args: Args, rules: int = VERSION, *, is_hidden: bool = False) -> Command:
+    """Return the command that the arguments name. Raises `CommandError` if the version `rules` has none, if
+    `is_hidden`, or if it takes another number of arguments."""
     found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
-    if found is None or is_hidden:
+    if found is None or is_hidden or found.since > rules:
         shown = b""
         for argument in args[1:_SHOWN_BYTES_MAX]:
             if len(shown) >= _SHOWN_BYTES_MAX:
@@ -62,7 +63,7 @@ def run_one(shared: Shared, args: Args) -> Reply:
     database, work = shared.selected, shared.view.work
     try:
         work.spend(_COMMAND_US)
-        found = find(args)
+        found = find(args, shared.rules)
         if found.writes and not shared.writes:
             raise RequestRefused(f"ERR {found.name} writes, and this is a read")
         reply = found.run(database, counted(args[1:], work))

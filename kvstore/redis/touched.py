@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 
 from kvstore.protocol.model import DATABASES, prefix_end
+from kvstore.protocol.versions import VERSION
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.registry import COMMANDS, Args
 
@@ -19,15 +20,15 @@ class Touched(Struct, frozen=True):
     is_written: bool
 
 
-def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[Touched]:
-    """Yield what the commands touch. Unknown commands touch nothing, and fail later.
+def touched(root: bytes, database: int, commands: Iterable[Args], rules: int = VERSION) -> Iterator[Touched]:
+    """Yield what the commands touch. Those that the version `rules` does not know touch nothing, and fail later.
 
     A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,
     are left out.
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())
-        if command is None or not command.takes(args):
+        if command is None or command.since > rules or not command.takes(args):
             continue
         if command.name == "PUBLISH":
             yield Touched(root + MESSAGES, None, True)

@@ -177,7 +177,7 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: W
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
     # If a block brings its own time, even a command that reads can delete a key as expired.
     writes_all = block.at_ms > 0
-    for record in touched(root, block.database, (counted(args, work) for args in block.commands)):
+    for record in touched(root, block.database, (counted(args, work) for args in block.commands), rules):
         work.spend(2)
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):

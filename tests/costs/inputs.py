@@ -75,7 +75,7 @@ XRANGE stream - + ( COUNT number ); XREVRANGE stream + -; XREAD STREAMS ( stream
 XREADGROUP GROUP group member STREAMS ( stream ) ( 0|> ); XTRIM stream MAXLEN number
 _EXPIRE; _FLUSHALL; _FLUSHDB; _GET_EVENTS; _KEYS 0 number; _MEMBERS set 1 0 9 0 number; _NEXT_CHORE; _RECORDS ( any )
 _REVISIONS ( any ); _SET_EVENTS value; _SWEEP; _READ_AGAIN XREAD STREAMS ( stream ) ( 0 )
-_WRITE_AGAIN BLPOP ( any ) 0
+_WRITE_AGAIN BLPOP ( any ) 0; _ENDS number ( any ); _MEMBERS_AT set 1 ( member )
 """
 SYNTAX: dict[str, list[list[str]]] = {}
 for _line in re.split(r"[;\n]", _SYNTAX.strip()):

@@ -19,6 +19,7 @@ from greenlet import getcurrent, greenlet
 from kvstore.client.client import Client
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.gateway import Gateway
+from kvstore.gateway.hints import Hints
 from kvstore.gateway.lua import Scripts
 from kvstore.gateway.runs import Outcome, Question, Task, carry_out
 from kvstore.gateway.sandbox import Answer, Sandboxes
@@ -36,13 +37,14 @@ class OwnSandbox:
 
     def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
         self._scripts = Scripts(seconds_max=seconds_max)
+        self._hints = Hints()
 
     async def start(self) -> None: ...
 
     async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
         stack = greenlet(carry_out)
         try:
-            report: Outcome | Question = stack.switch(task, self._scripts, getcurrent().switch)
+            report: Outcome | Question = stack.switch(task, self._scripts, self._hints, getcurrent().switch)
             while isinstance(report, Question):
                 report = stack.switch(await answer(report))
             return report

@@ -11,17 +11,13 @@ import hiredis
 import pytest
 
 from kvstore.client.client import Client
-from kvstore.gateway.copy import Changed, Copy
 from kvstore.gateway.texts import Texts
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
-from kvstore.protocol.model import Block, CommandsResult
+from kvstore.protocol.model import CommandsResult
 from kvstore.redis import answers
-from kvstore.redis import table as tables
-from kvstore.redis.database import Shared
-from kvstore.redis.run import run_one
 from tests.fakes.gateway import OwnGateway
 from tests.kvstore.gateway.test_store import SilentClient
-from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.redis.test_state import ROOT
 from tests.stores import embedded_store
 
 
@@ -63,52 +59,6 @@ async def test_a_read_may_always_be_sent_again(command: tuple[bytes, ...], failu
         (reply,) = await running
     assert isinstance(reply, hiredis.ReplyError)
     assert str(reply).startswith("LOADING ")
-
-
-# --- scripts: other clients change keys while the gateway copies them -------------------------------------------------
-
-
-def copied(node: Node) -> tuple[Copy, Shared]:
-    """Return a copy of the node's list `l`, and what a script would use to run commands on it."""
-
-    def ask(database: int, command: list[bytes]) -> Any:
-        reader = hiredis.Reader()
-        reader.feed(b"".join(node.look(Block(database, 3, (tuple(command),)))))
-        return reader.gets()
-
-    copy = Copy(ask, ROOT)
-    copy.load(0, [b"l"])
-    return copy, Shared(copy, ROOT, copy.now_ms, copy.now_ms, 1, writes=True)
-
-
-def test_a_script_never_sees_half_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The members of a large key are read later than the key itself."""
-    monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
-    node = Node()
-    node.run(block("RPUSH l a b c d"))
-    assert run_one(copied(node)[1], [b"LPOP", b"l"]) == b"a"
-    _, shared = copied(node)
-    node.run(block("LPOP l"))
-    with pytest.raises(Changed):
-        run_one(shared, [b"LPOP", b"l"])
-
-
-def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> None:
-    node = Node()
-    node.run(block("SET a 1", "SET b 2", "SET gone 1 PX 10"))
-    node.now_ms += 10
-    node.run(block("SET c 3"))
-    copy, shared = copied(node)
-    assert run_one(shared, [b"KEYS", b"*"]) == [b"a", b"b", b"c"]
-    asked = copy.requests
-    assert run_one(shared, [b"GET", b"b"]) == b"2"
-    assert copy.requests == asked
-    assert set(copy.watched) == {(0, b"l"), (0, b"b")}
-    watched = tuple(copy.watched.values())
-    assert node.run(block("SET b 3", watched=watched), block("SET b 4", watched=watched)) == [
-        b"+OK\r\n",
-        answers.CHANGED,
-    ]
 
 
 async def test_a_script_in_a_transaction_keeps_the_selected_database(tmp_path: Path) -> None:
