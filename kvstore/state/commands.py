@@ -8,6 +8,7 @@ Access keys allow or deny a block by the keys that its commands name.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from itertools import islice
 
@@ -50,6 +51,9 @@ _TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encod
 # The work of a block without its commands, and that to read or write a record by its key.
 _BLOCK_US, _RECORD_US = 10, 4
 _STATISTICS_US = 100  # with keys in all databases
+# A scan looks through up to 256 writes of its block. More are kept sorted: new keys are inserted one by one, unless
+# they are more than a sixteenth of all. Each insertion moves the keys after it.
+_UNSORTED_MAX, _INSERTED_SHARE, _MOVED_PER_US = 256, 16, 8192
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
@@ -205,13 +209,14 @@ def _are_unchanged(
 class _Records:
     """The records as the commands of one block see them (`kvstore/redis/view.py`)."""
 
-    __slots__ = ("_before", "_ids", "_revision", "_view", "_writes", "work")
+    __slots__ = ("_before", "_ids", "_order", "_revision", "_view", "_writes", "work")
 
     def __init__(self, view: Overlay) -> None:
         self._view = view
         self.work = view.budget.work
         self._revision = view.revision + 1
         self._writes: dict[bytes, bytes | None] = {}
+        self._order: list[bytes] = []  # the keys of `_writes`, sorted, as of the last scan
         self._before: dict[bytes, bytes | None] = {}
         self._ids = 0
 
@@ -235,8 +240,23 @@ class _Records:
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         budget = self._view.budget
         budget.begin()
-        for key, packed in budget.scanning(self._view.scan(start, end, reverse, self._writes)):
+        for key, packed in budget.scanning(self._view.scan(start, end, reverse, self._writes_in(start, end))):
             yield key, packed[HEADER_BYTES:]
+
+    def _writes_in(self, start: bytes, end: bytes) -> dict[bytes, bytes | None]:
+        """Return the writes that a scan has to look through. Otherwise each scan of a large block would pass all."""
+        writes, order = self._writes, self._order
+        if len(writes) <= _UNSORTED_MAX or self._view.rules < versions.WITH_REDIS_LOAD:
+            return writes
+        new = list(islice(reversed(writes), len(writes) - len(order)))
+        if len(new) * _INSERTED_SHARE > len(order):
+            order = self._order = self.work.sorted(writes)
+        else:
+            for key in self.work.each(new, 1 + len(order) // _MOVED_PER_US):
+                insort(order, key)
+        found = order[bisect_left(order, start) : bisect_left(order, end) if end else len(order)]
+        self.work.spend(len(found) // 8)
+        return {key: writes[key] for key in found}
 
     def put(self, key: bytes, value: bytes) -> None:
         too_large = len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
