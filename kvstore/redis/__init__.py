@@ -11,6 +11,7 @@ One request runs through these modules:
    `streams.py`, or in `keys.py` if it works on keys of every type. `bits.py` and `hyperloglogs.py` build on strings,
    and `geo.py` on sorted sets.
 4. The function reads and changes keys through `database.py`. A key with many members is a `table.py`.
+   `counts.py` finds ranks in a large one.
 5. `view.py` is the interface to the records below.
 6. `reply.py` turns what the function returned into bytes.
 
@@ -22,6 +23,7 @@ A request names a `root`, by default `redis/`. Below it:
 |---|---|
 | root + `0/` + key | a key of database 0: its type, its value or its members, and when it expires |
 | root + `*members/` + id + name | a member of a large key |
+| root + `*members/` + id + `#` + number | a node of its index of counts |
 | root + `*expiry/` + time + database + `/` + key | nothing: the key has to be looked at then |
 | root + `*garbage/` + id | nothing: the members with this id belong to no key any more |
 | root + `*messages` | the newest messages that were published. If they need more records, these end with `/1`, `/2` … |

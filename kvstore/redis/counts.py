@@ -120,7 +120,7 @@ def new_top(end: bytes, count: int) -> Top:
 class Counts:
     """The index of one table during one request. `prefix` begins the keys of the table's records."""
 
-    __slots__ = ("_changed", "_changes", "_large", "_last_number", "_nodes", "_prefix", "_view", "end")
+    __slots__ = ("_changed", "_changes", "_large", "_last_number", "_nodes", "_noted", "_prefix", "_view", "end")
 
     def __init__(self, view: View, prefix: bytes, top: Top) -> None:
         self._view = view
@@ -129,6 +129,7 @@ class Counts:
         self._last_number = top.last_number
         self._nodes = {0: _expanded(top.root)}
         self._changes: dict[bytes, int] = {}  # which the nodes do not show yet
+        self._noted = 0  # changes since the last `save`
         self._changed: dict[int, Node | None] = {}  # None: dropped
         self._large = [] if top.unfinished is None else [top.unfinished]  # a name in each bucket that is to be split
 
@@ -164,6 +165,10 @@ class Counts:
                 return node.starts[at], rank
             node = self._node(node.children[at])
         raise _too_high()
+
+    def is_faster_than(self, skipped: int) -> bool:
+        """Return whether the index needs to read fewer names than `skipped`, also in a bucket that is too large."""
+        return skipped > BUCKET_NAMES and not (self._large and self._bucket_of(self._large[0]).count > skipped)
 
     def _bucket_of(self, name: bytes) -> _Bucket:
         self._catch_up()
@@ -234,6 +239,7 @@ class Counts:
     def _catch_up(self) -> None:
         """Bring the noted changes into the nodes."""
         changes, self._changes = self._changes, {}
+        self._noted += len(changes)
         for name, change in changes.items():
             start = b""
             for number, node, at in self._path(name):
@@ -272,8 +278,9 @@ class Counts:
 
     def save(self, allowance: Allowance, scan: Scan) -> Top:
         """Split buckets that are too large, write the changed nodes, and return the part for the key's record."""
-        allowance.earned += _NAMES_PER_CHANGE * len(self._changes)
         self._catch_up()
+        allowance.earned += _NAMES_PER_CHANGE * self._noted
+        self._noted = 0
         unfinished, most = None, 2 * BUCKET_NAMES
         for name in dict.fromkeys(self._large):
             left = self._split(name, allowance, scan)

@@ -28,7 +28,6 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from kvstore.redis import counts
 from kvstore.redis.database import SCORES_END, Database, Key, Kind
 from kvstore.redis.errors import CommandError
 from kvstore.redis.keys import delete
@@ -122,21 +121,15 @@ def span(key: Key, first: int, last: int) -> tuple[int, int]:
     return start, min(size, (last + size if last < 0 else last) + 1)
 
 
-def is_far(key: Key, skipped: int) -> bool:
-    """Return whether it is faster to ask the index than to pass `skipped` members."""
-    return skipped > counts.BUCKET_NAMES and key.table.has_counts
-
-
 def ranked(key: Key, start: int, stop: int, *, reverse: bool = False) -> Iterable[Scored]:
     """Return the members with a rank in `[start, stop)`. With `reverse`, the highest score has rank 0."""
     size = count(key)
     if start >= stop:
         return []
-    if is_far(key, min(start, size - stop)):
-        skipped, following = key.table.seek(size - stop if reverse else start)
-        if skipped < min(start, size - stop):  # a bucket may be very large while the index is being built
-            found = [(name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in islice(following, stop - start)]
-            return reversed(found) if reverse else found
+    indexed = key.table.ranked(size - stop, size - start, size) if reverse else key.table.ranked(start, stop, size)
+    if indexed is not None:
+        found = [(name[_MEMBER_AT:], name[1:_MEMBER_AT]) for name, _ in indexed]
+        return reversed(found) if reverse else found
     if start <= size - stop:
         return islice(scan(key, reverse=reverse), start, stop)
     return reversed(list(islice(scan(key, reverse=not reverse), size - stop, size - start)))

@@ -22,7 +22,6 @@ from kvstore.redis.scores import (
     by_score,
     count,
     count_between,
-    is_far,
     pack,
     pop,
     put,
@@ -272,16 +271,16 @@ def _selection(args: Args, by: bytes, *, reverse: bool, is_open: bool, stores: b
 
 def _score_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
     """Return members of a range of scores, as `LIMIT skipped limit` asks."""
-    if not is_far(key, skipped):
+    if not key.table.is_far(skipped):
         return _cut(scan(key, *ends, reverse=reverse), skipped, limit)
-    first = count_between(key, start=ends[1]) if reverse else rank_of(key, ends[0])
-    size = count_between(key, *ends)
-    return ranked(key, first + skipped, first + (size if limit < 0 else min(size, skipped + limit)), reverse=reverse)
+    low, high = rank_of(key, ends[0]), rank_of(key, ends[1])
+    start, stop = (count(key) - high, count(key) - low) if reverse else (low, high)
+    return ranked(key, start + skipped, stop if limit < 0 else min(stop, start + skipped + limit), reverse=reverse)
 
 
 def _member_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bool) -> Iterable[Scored]:
     """Do the same for a range of members."""
-    if is_far(key, skipped) and (scored := by_score(key, *ends)):
+    if key.table.is_far(skipped) and (scored := by_score(key, *ends)):
         return _score_page(key, scored, skipped, limit, reverse=reverse)
     return _cut(_scan_members(key, ends, reverse=reverse), skipped, limit)
 

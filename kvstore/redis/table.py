@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import RESULT_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
+from kvstore.redis import counts
 from kvstore.redis.counts import Allowance, Counts, Top, new_top
 from kvstore.redis.errors import CommandError, RequestRefused
 from kvstore.redis.view import View
@@ -275,13 +276,21 @@ class Table:
             return self._counts.count_between(_place(start), _place(end), self._bucket)
         return sum(1 for _ in self._records(start, end))
 
-    def seek(self, rank: int) -> tuple[int, Iterator[tuple[bytes, bytes]]]:
-        """Return how many members must be skipped to reach the one with this rank, and a scan that skips them and goes
-        on to the last counted name. The table must have an index."""
-        assert self._counts is not None
-        first, skipped = self._counts.seek(rank)
-        found = islice(self._bucket(first, self._counts.end), skipped, None)
-        return skipped, (_member(place, value) for place, value in found)
+    def is_far(self, skipped: int) -> bool:
+        """Return whether it is faster to ask the index than to pass `skipped` members."""
+        return self._counts is not None and self._counts.is_faster_than(skipped)
+
+    def ranked(self, start: int, stop: int, size: int) -> Iterator[tuple[bytes, bytes]] | None:
+        """Return the members with a rank in `[start, stop)`, of `size` that are counted. Returns None if there is no
+        index, or if it is faster to count from the nearer end."""
+        nearer = min(start, size - stop)
+        if self._counts is None or nearer <= counts.BUCKET_NAMES:
+            return None
+        first, skipped = self._counts.seek(start)
+        if skipped >= nearer:  # a bucket may be very large while the index is being built
+            return None
+        found = islice(self._bucket(first, self._counts.end), skipped, skipped + stop - start)
+        return (_member(place, value) for place, value in found)
 
     def uncount(self, start: int, stop: int) -> None:
         """Take the names with a rank in `[start, stop)` out of the index, before they go without `delete`."""

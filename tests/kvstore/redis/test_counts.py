@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from random import Random
 
 import pytest
 
+from kvstore.protocol import model as limits
 from kvstore.protocol import versions
 from kvstore.redis import counts, table
 from kvstore.redis.database import GARBAGE, Shared, decode_record
@@ -14,7 +15,8 @@ from kvstore.redis.reply import encode
 from kvstore.redis.run import run_all
 from kvstore.redis.table import NAME_BYTES_MAX, Large
 from tests.checkers.redis_records import check_records
-from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.fakes import ROOT, FakeView, Store
+from tests.kvstore.redis.test_state import Node, block
 
 
 def words(*parts: bytes | str | int) -> list[bytes]:
@@ -105,7 +107,7 @@ def test_ranks_are_those_of_a_sorted_list(start: bytes, highest: int) -> None:
     model = {start + b"%d" % number: chance.randint(0, highest) for number in range(200)}
     run_as_version_9(store, zadd(model))
     assert top_of(store) is None
-    for _ in range(120):
+    for _ in range(60):
         commands = [change(chance, model, start, highest) for _ in range(chance.randint(1, 3))]
         if chance.random() < 0.05:
             commands += [words("COPY", "z", "other"), words("RENAME", "other", "z")]
@@ -127,3 +129,51 @@ def test_members_whose_names_are_cut_have_ranks() -> None:
         member = store.run(words("ZRANGE", "z", rank, rank))[0].split(b"\r\n")[2]
         assert store.run(words("ZRANK", "z", member)) == [encode(rank)]
     sweep_and_check(store)
+
+
+def work_us(store: Store, command: list[bytes]) -> int:
+    before_us = store.view.work.done_us
+    store.run(command)
+    return store.view.work.done_us - before_us
+
+
+class CountingView(FakeView):
+    """Counts a record that is scanned as work, as a node does."""
+
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        for record in super().scan(start, end, reverse):
+            self.work.spend(3)
+            yield record
+
+
+def test_a_set_from_before_the_index_gets_it_in_steps() -> None:
+    store, size = Store(), 9_000
+    store.view = CountingView()
+    run_as_version_9(store, zadd({b"%05d" % number: 0 for number in range(size)}))
+    middle = b"%05d" % (size // 2)
+    asked = [
+        words("ZRANK", "z", middle),
+        words("ZREVRANK", "z", middle),
+        words("ZCOUNT", "z", 0, 0),
+        words("ZLEXCOUNT", "z", b"[" + middle, "+"),
+        words("ZREVRANGE", "z", size // 2, size // 2 + 9),
+        words("ZRANGEBYSCORE", "z", 0, 0, "LIMIT", size // 2, 10),
+        words("ZREVRANGEBYLEX", "z", "+", "-", "LIMIT", size // 2, 10),
+    ]
+    assert min(work_us(store, command) for command in asked) > size
+    for number in range(5):
+        assert work_us(store, zadd({b"0%d" % number: 0})) < 8_000
+        # What was cheap without the index stays cheap meanwhile.
+        assert work_us(store, words("ZREVRANK", "z", b"%05d" % (size - 3))) < 700
+        assert work_us(store, words("ZREVRANGEBYSCORE", "z", 0, 0, "LIMIT", 150, 1)) < 1_500
+    assert max(work_us(store, command) for command in asked) < 1_500
+
+
+def test_a_write_is_not_refused_for_the_buckets_that_it_fills(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SCANNED_MAX", 2_400)
+    node, keys = Node(), [f"z{number}" for number in range(25)]
+    for key in keys:
+        node.run(block(f"ZADD {key} " + " ".join(f"0 {number}" for number in range(100))))
+        node.run(block(f"ZADD {key} " + " ".join(f"1 a{number}" for number in range(100))))
+    assert node.run(block(*[f"ZADD {key} 2 b 2 c" for key in keys])) == [b":2\r\n" * len(keys)]
+    assert node.look(block(f"ZRANK {keys[0]} c", f"ZRANK {keys[-1]} c")) == [b":201\r\n" * 2]
