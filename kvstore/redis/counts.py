@@ -44,7 +44,7 @@ _NODE_BYTES_MAX, _CHILDREN_MIN = 2048, 4
 _COMMON_BYTES_MIN = 16
 # No tree grows so high. But a program may write any records, also nodes that contain themselves.
 _HEIGHT_MAX = 40
-# What one request may read to split buckets. A bucket is read once for `BUCKET_NAMES` new names, so two for each change
+# The limits of `Allowance`. A bucket is read once for `BUCKET_NAMES` new names, so two names for each change
 # would just keep up. The limits leave most of the request's budget to its commands.
 _FREE_NAMES, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
 _NODE_US, _BYTES_PER_US = 6, 512
@@ -80,7 +80,7 @@ class Top(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Allowance:
-    """What one request may still read to split buckets, in all its tables together.
+    """The names that one request may still read to split buckets, in all its tables together.
 
     Without this limit, a request that adds one member to each of many sets could be refused for ever.
     """

@@ -163,7 +163,7 @@ def test_a_set_from_before_the_index_gets_it_in_steps() -> None:
     assert min(work_us(store, command) for command in asked) > size
     for number in range(5):
         assert work_us(store, zadd({b"0%d" % number: 0})) < 8_000
-        # What was cheap without the index stays cheap meanwhile.
+        # Commands that were cheap without the index stay cheap meanwhile.
         assert work_us(store, words("ZREVRANK", "z", b"%05d" % (size - 3))) < 700
         assert work_us(store, words("ZREVRANGEBYSCORE", "z", 0, 0, "LIMIT", 150, 1)) < 1_500
     assert max(work_us(store, command) for command in asked) < 1_500
