@@ -1,4 +1,4 @@
-"""The attempts of one `run_transaction`, and the turns that it takes between them.
+"""The attempts of one `run_transaction`, and the turns that it takes between them. Also the turns of scripts.
 
 The first attempt asks nobody. After a conflict, the client tells the leader what the failed commit read and wrote, and
 waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits. `server/turns.py` has
@@ -9,9 +9,12 @@ If the leader is too old to know turns, or if a turn did not help, the client al
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import accumulate, islice
+from math import ceil
+from random import Random
 from typing import Protocol, cast
 
 from kvstore.client.arguments import check_int
@@ -24,12 +27,14 @@ from kvstore.protocol import codec
 from kvstore.protocol.errors import Conflict, KvError, Refused, Unavailable
 from kvstore.protocol.model import (
     TXN_OPERATIONS_MAX,
+    CommandsResult,
     Compare,
     DoneResult,
     Mutation,
     Operation,
     Range,
     RangeResult,
+    RunCommands,
     Txn,
     TxnResult,
 )
@@ -52,6 +57,8 @@ HOLD_S_MIN = 0.5
 _ANSWER_S = 1.0
 # The bytes of the keys in each of the three lists of a `TakeTurn`. The last quarter is for their lengths.
 _LIST_BYTES_MAX = TURN_BYTES_MAX // 4
+# The requests of one `Turn`. They have room for 10,000 short keys, and fill about half of an access key's share.
+_PARTS_MAX = 40
 
 
 class TurnCalls(Protocol):
@@ -122,13 +129,8 @@ class Attempts:
     def end_turn(self, commit: WriteCall | None = None) -> None:
         """Tell the leader that the turn is over, and let `commit` go first. Does not wait for the answer."""
         turn, self._turn = self._turn, None
-        if turn is None:
-            return
-        seq = commit.seq if commit and commit.session and commit.session.id == turn.session else 0
-        # If this fails, the turn ends when its time is over.
-        with suppress(Unavailable):
-            call = self._send(EndTurn(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
-            call.future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        if turn is not None:
+            _end(self._client, turn, commit)
 
     def _read(self, request: Range, timeout: float | None) -> Awaitable[RangeResult]:
         if self._began is None:
@@ -164,10 +166,10 @@ class Attempts:
             tuple((start, ranges[start]) for start in starts),
             _first(written_keys(failed), TURN_KEYS_MAX),
             min(int(wait_s * 1000) + 1, WAIT_MS_MAX),
-            min(round((HOLD_S_MIN + 2 * self._took_s) * 1000), HOLD_MS_MAX),
+            _hold_ms(self._took_s),
         )
         try:
-            answer = await self._client._answer(self._send(self._turn, wait_s + _ANSWER_S))
+            answer = await self._client._answer(_send(self._client, self._turn, wait_s + _ANSWER_S))
         except Refused as refusal:
             self._turn = None
             if refusal.code != "invalid_request":
@@ -179,13 +181,6 @@ class Attempts:
             self._turn = None
         return self.has_turn
 
-    def _send(self, request: TurnRequest, timeout_s: float) -> ReadCall:
-        state = self._client._loop_state()
-        deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
-        call = ReadCall(state.dispatcher, state.loop, deadline, encode_turn(request), level, 0, Route.LEADER)
-        state.dispatcher.submit_read(call)
-        return call
-
     async def _gave_up(self, why: str) -> Conflict:
         assert self._failed is not None
         return Conflict(
@@ -193,6 +188,87 @@ class Attempts:
             "the key with `add`, which has no conflicts",
             key=await changed_key(self._client, self._failed.compare, self._timeout),
         )
+
+
+class Turn:
+    """The turn of a gateway for some records, on which it runs scripts. Call `commit` or `end` in any case.
+
+    A turn only makes a commit likely. So if the leader gives none, no method raises. The caller goes on without one,
+    and its next request meets the same failure. `took_s` is how long the last attempt took.
+    """
+
+    def __init__(self, client: TurnCalls, chance: Random) -> None:
+        self._client = client
+        self._chance = chance
+        self._parts: list[TakeTurn] = []
+        self.keys: set[bytes] = set()
+        """The records whose writes wait."""
+
+    async def take(self, keys: Iterable[bytes], wait_s: float, took_s: float) -> None:
+        """Wait for a turn to read and write the first keys, as many as fit into a request."""
+        loop = self._client._loop_state().loop
+        some, until = _first(keys, TURN_KEYS_MAX), loop.time() + wait_s
+        while (left_s := until - loop.time()) > 0:
+            if await self._ask(some, some, left_s, took_s) is not False:
+                return
+
+    async def guard(self, keys: Iterable[bytes], took_s: float) -> bool:
+        """Let the writes of further keys wait as well. Returns True if there were new ones among them."""
+        left, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
+        while left and len(self._parts) + len(parts) < _PARTS_MAX:
+            parts.append(_first(left, TURN_KEYS_MAX))
+            del left[: len(parts[-1])]
+        return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
+
+    def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
+        """Send a write that goes before all that wait, and end the turn. Raises what `Client.run_commands` raises."""
+        call = self._client._begin_write(request, timeout_s)
+        self.end(call)
+        return cast("asyncio.Future[CommandsResult]", call.future)
+
+    def end(self, commit: WriteCall | None = None) -> None:
+        """End the turn, if there is one. Does not wait for the answer."""
+        parts, self._parts, self.keys = self._parts, [], set()
+        for part in parts:
+            _end(self._client, part, commit)
+
+    async def _ask(
+        self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, took_s: float
+    ) -> bool | None:
+        """Return whether the turn has begun, or None if the leader has not said so."""
+        session = self._client._loop_state().sessions.id
+        # Gateways that have not written yet all have the session 0.
+        part = TakeTurn(session, self._chance.getrandbits(62), reads, (), writes, ceil(wait_s * 1000), _hold_ms(took_s))
+        self._parts.append(part)
+        try:
+            answer = await self._client._answer(_send(self._client, part, wait_s + _ANSWER_S))
+        except KvError:
+            return None
+        if not cast(DoneResult, answer).count:
+            self._parts.remove(part)
+            return False
+        self.keys.update(reads)
+        return True
+
+
+def _hold_ms(took_s: float) -> int:
+    return min(round((HOLD_S_MIN + 2 * took_s) * 1000), HOLD_MS_MAX)
+
+
+def _send(client: TurnCalls, request: TurnRequest, timeout_s: float) -> ReadCall:
+    state = client._loop_state()
+    deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
+    call = ReadCall(state.dispatcher, state.loop, deadline, encode_turn(request), level, 0, Route.LEADER)
+    state.dispatcher.submit_read(call)
+    return call
+
+
+def _end(client: TurnCalls, turn: TakeTurn, commit: WriteCall | None) -> None:
+    seq = commit.seq if commit and commit.session and commit.session.id == turn.session else 0
+    # If this fails, the turn ends when its time is over.
+    with suppress(Unavailable):
+        call = _send(client, EndTurn(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
+        call.future.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 
 async def changed_key(client: TurnCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:

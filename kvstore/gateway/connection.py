@@ -25,9 +25,9 @@ from typing import cast
 from msgspec import Struct
 
 from kvstore.gateway.backend import Backend
+from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.replies import Unwanted
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Requests, size_of
-from kvstore.gateway.runner import ScriptRun
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.statistics import Statistics
 from kvstore.gateway.store import (

@@ -4,39 +4,47 @@ The commands run in a sandbox (`sandbox.py`), on a copy of the records (`copy.py
 commands that write to the store, with the revisions of all keys that were read. If one of these keys has changed,
 everything runs again on a new copy. So a script takes effect as a whole, at one moment, as in Redis.
 
-Script runs that wait together go one after the other on the same copy, and take effect together. So many clients that
-run scripts on the same key do not hinder each other, as long as they use the same gateway. If a run is slow, the next
-ones overtake it in another sandbox.
+Script runs that wait together go one after the other on the same copy, and take effect together: they are a batch. So
+many clients that run scripts on the same key do not hinder each other. If a batch is slow, the next one overtakes it in
+another sandbox.
+
+If other writers are faster, the runs go to a line that takes turns at the leader (`contention.py`, `server/turns.py`):
+
+1. The line waits for its turn. Its batch is formed afterwards, so it has all runs that came meanwhile.
+2. During the turn, other writes of these keys wait. The commit goes before them, and ends the turn.
+3. If a run has lost before, the turn also guards each further key that the batch reads. If such a key has changed in
+   between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
+
+Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
+from typing import Any, cast
 
-from msgspec import Struct, msgpack
+from msgspec import msgpack
 
+from kvstore.client.turns import Turn
+from kvstore.gateway.contention import Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
-from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Part, Question, Run, Task
 from kvstore.gateway.sandbox import Sandboxes
-from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Answered, Store, error_reply, not_run, refusal
+from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
 from kvstore.redis.reply import error
-from kvstore.system.backoff import backoff_s
 
-# More would make the first of them wait long for the last.
-_TOGETHER_MAX = 64
-_TOGETHER_BYTES_MAX = 8 * 1024 * 1024
-# Two gateways whose scripts change the same key hinder each other. After some conflicts, the waits are long enough.
-_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.001, 0.1
+# After this time, a batch tries without a turn. The turns of a hundred gateways take less.
+_TURN_WAIT_S = 1.0
+# Each run in one turn guards the keys that the last one has found. Few scripts follow a longer chain of keys.
+_RUNS_IN_TURN_MAX = 8
 # A usual run takes milliseconds.
 _SLOW_S = 0.25
 # When a sandbox is killed. Lua itself stops a script after 4 s, if it can. If runs go together, the others must still
@@ -47,24 +55,6 @@ _LATE = not_run(
 )
 
 
-class ScriptRun(Struct):
-    """Commands of one client that run with nothing in between.
-
-    Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
-    `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
-    `runs_alone` is true if it has failed together with others.
-    """
-
-    database: int
-    protocol: int
-    commands: Sequence[Command]
-    keys: Sequence[bytes]
-    answered: Answered
-    until: float
-    watched: tuple[WatchedKey, ...] = ()
-    runs_alone: bool = False
-
-
 class Runner:
     """Carries out the script runs of the clients that use one access key."""
 
@@ -73,17 +63,17 @@ class Runner:
         self._store = store
         self._sandboxes = sandboxes
         self._cursors = cursors
-        self._waiting: deque[ScriptRun] = deque()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._next: asyncio.Task[None] | None = None  # the one that takes the next runs
+        self._lines = Lines(store.root)
+        self._workers: dict[asyncio.Task[Any], Line] = {}
 
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
         if run.until <= loop.time():  # otherwise the runs that go together with it would have no time either
             loop.call_soon(run.answered, not_run("its time was over before its script could start"), NO_REVISION)
             return
-        self._waiting.append(run)
-        self._go_on()
+        line = self._lines.of(run)
+        line.waiting.append(run)
+        self._go_on(line)
 
     async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
         """Return the library with this code, or None for a script. Raises `CommandError` or `KvError` if the code is
@@ -99,90 +89,135 @@ class Runner:
 
     def stop(self) -> None:
         """Run nothing more, and leave the runs without an answer."""
-        self._waiting.clear()
-        for task in self._tasks:
-            task.cancel()
+        for worker, line in self._workers.items():
+            line.waiting.clear()
+            worker.cancel()
 
-    def _go_on(self) -> None:
-        if self._next is None and self._waiting:
-            self._next = task = asyncio.get_running_loop().create_task(self._work())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    def _go_on(self, line: Line) -> None:
+        if line.worker is None and line.waiting:
+            line.worker = worker = asyncio.get_running_loop().create_task(self._work(line))
+            self._workers[worker] = line
+            worker.add_done_callback(self._workers.pop)
 
-    def _step_aside(self, task: asyncio.Task[object] | None) -> None:
-        """Let another task take the next runs, if this one was to take them."""
-        if self._next is task:
-            self._next = None
-            self._go_on()
+    def _step_aside(self, worker: asyncio.Task[Any]) -> None:
+        """Let another task take the next runs of a line, if this one was to take them."""
+        line = self._workers.get(worker)
+        if line is not None and line.worker is worker:
+            line.worker = None
+            self._go_on(line)
 
-    async def _work(self) -> None:
-        task = asyncio.current_task()
+    def _again(self, runs: list[ScriptRun]) -> None:
+        """Put runs at the front of their lines."""
+        for run in reversed(runs):
+            line = self._lines.of(run)
+            line.waiting.appendleft(run)
+            self._go_on(line)
+
+    async def _work(self, line: Line) -> None:
+        loop, worker = asyncio.get_running_loop(), line.worker
+        assert worker is not None
+        turn = Turn(self._store.client, self._store.chance)
         try:
-            while self._waiting and self._next is task:
-                runs = self._take()
-                if not await self._run(runs):
-                    for run in reversed(runs):
-                        run.runs_alone = True
-                        self._waiting.appendleft(run)
-                    self._go_on()
+            while line.waiting and line.worker is worker:
+                if line.contested:
+                    first = line.waiting[0]
+                    wait_s = min(_TURN_WAIT_S, (first.until - loop.time()) / 2 - LEFT_MIN_S)
+                    await turn.take(self._lines.wanted(line), wait_s, first.lost_s or 0)
+                runs = []
+                for run in line.take():
+                    if run.until - loop.time() < LEFT_MIN_S:
+                        run.answered(_LATE, NO_REVISION)
+                    else:
+                        runs.append(run)
+                if runs:
+                    await self._run(line, runs, turn)
+                turn.end()
         finally:
-            self._step_aside(task)
+            turn.end()
+            self._step_aside(worker)
 
-    def _take(self) -> list[ScriptRun]:
-        """Return the next runs that may go together."""
-        waiting = self._waiting
-        runs, size_bytes = [waiting.popleft()], 0
-        while waiting and len(runs) < _TOGETHER_MAX and not (runs[0].runs_alone or waiting[0].runs_alone):
-            size_bytes += sum([sum(map(len, command)) for command in waiting[0].commands])
-            if size_bytes > _TOGETHER_BYTES_MAX:
-                break
-            runs.append(waiting.popleft())
-        return runs
-
-    async def _run(self, runs: list[ScriptRun]) -> bool:
-        """Do runs together, and answer them. Returns False if one has failed: then each has to go alone."""
-        loop, is_alone = asyncio.get_running_loop(), len(runs) == 1
-        until = min([run.until for run in runs])
+    async def _run(self, line: Line, runs: list[ScriptRun], turn: Turn) -> None:
+        """Do runs together. Answer them, or put them back into their lines."""
+        loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
         parts = [Part(run.database, run.protocol, run.commands, run.keys) for run in runs]
-        attempt = 0
-        while loop.time() < until:
-            attempt += 1
-            task = Run(self._store.root, self._store.chance.getrandbits(62), parts)
-            done = await self._carry_out(task, until, _ALONE_S if is_alone else _TOGETHER_S)
-            if isinstance(done, Failed):
-                if is_alone:
-                    runs[0].answered(done.reply, NO_REVISION)
-                return is_alone
-            if not isinstance(done, Done):
-                continue
+        task, began = Run(self._store.root, self._store.chance.getrandbits(62), parts), loop.time()
+        lost_s = max([run.lost_s for run in runs if run.lost_s is not None], default=None)
+        for _ in range(_RUNS_IN_TURN_MAX):
+            outcome = await self._carry_out(task, until, _ALONE_S if len(runs) == 1 else _TOGETHER_S)
+            if isinstance(outcome, Failed):
+                self._fail(runs, outcome.reply, NO_REVISION)
+                return
+            assert not isinstance(outcome, Checked), "a run has no such outcome"
+            done = outcome
+            if lost_s is None or line is self._lines.common:
+                break
+            if not await turn.guard(self._records(done.watched), max(lost_s, loop.time() - began)):
+                break
+            if isinstance(done, Done) and not await self._changed(done.watched, until):
+                break
+        answer, revision = answers.CHANGED, 0
+        if isinstance(done, Done):
             watched = (*done.watched, *[one for run in runs for one in run.watched])
-            answer, revision = b"", 0
-            if done.commands or done.requests > 1 or len(watched) > len(done.watched):
-                # Without commands, this only makes sure that all that was read is of one moment.
-                block = Block(0, 3, tuple(done.commands), watched, done.now_ms, task.seed)
-                answer, revision = await self._store.ask(block, writes=bool(done.commands), until=until)
-            if answer == answers.CHANGED:
-                if not is_alone and any(run.watched for run in runs):
-                    return False
-                if runs[0].watched and not await self._is_unchanged(runs[0].watched, until):
-                    runs[0].answered(answers.CHANGED, revision)
-                    return True
-                await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, self._store.chance.random()))
-                continue
-            if answer[:1].isalpha():  # refused: nothing has changed
-                if is_alone:
-                    runs[0].answered(refusal(answer), revision)
-                return is_alone
-            if revision == NO_REVISION:
-                for run in runs:
-                    run.answered(answer, revision)
-                return True
+            block = Block(0, 3, tuple(done.commands), watched, done.now_ms, task.seed)
+            if done.commands:
+                answer, revision = await self._store.commit(block, turn, until)
+            elif done.requests > 1 or len(watched) > len(done.watched):  # make sure that all reads are of one moment
+                answer, revision = await self._store.ask(block, writes=False, until=until)
+            else:
+                answer = b""
+        turn.end()
+        if answer == answers.CHANGED or answer.startswith(answers.DEFERRED):
+            for run in runs:
+                run.lost_s = loop.time() - began
+            is_changed = answer == answers.CHANGED
+            keys = await self._changed(done.watched, until) if is_changed else [answer.removeprefix(answers.DEFERRED)]
+            self._lines.note_loss(line, runs, keys)
+            self._again(await self._without_aborted(runs))
+        elif answer[:1].isalpha():  # refused: nothing has changed
+            self._fail(runs, refusal(answer), revision)
+        elif revision == NO_REVISION:
+            for run in runs:
+                run.answered(answer, revision)
+        else:
+            assert isinstance(done, Done)
             for run, reply in zip(runs, done.replies, strict=True):
                 run.answered(reply, revision)
-            return True
+
+    def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
+        """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
+        if len(runs) == 1:
+            runs[0].answered(reply, revision)
+            return
         for run in runs:
-            run.answered(_LATE, NO_REVISION)
-        return True
+            run.runs_alone = True
+        self._again(runs)
+
+    def _records(self, watched: Iterable[WatchedKey]) -> list[bytes]:
+        return [self._lines.record(one.database, one.key) for one in watched]
+
+    async def _changed(self, watched: Sequence[WatchedKey], until: float) -> list[bytes]:
+        """Return the records of the keys that have another revision by now, as far as the store tells that."""
+        changed = []
+        for database in sorted({one.database for one in watched}):
+            some = [one for one in watched if one.database == database]
+            block = Block(database, 3, ((b"_REVISIONS", *[one.key for one in some]),))
+            answer, _ = await self._store.ask(block, writes=False, until=until)
+            if answer[:1] == b"*":
+                revisions = map(int, answer.split(b":")[1:])
+                changed += [one for one, revision in zip(some, revisions, strict=True) if one.revision != revision]
+        return self._records(changed)
+
+    async def _without_aborted(self, runs: list[ScriptRun]) -> list[ScriptRun]:
+        """Answer the transactions whose WATCH has seen a change, and return the other runs."""
+        watching = [run for run in runs if run.watched]
+        left = [run for run in runs if not run.watched]
+        unchanged = await asyncio.gather(*[self._is_unchanged(run.watched, run.until) for run in watching])
+        for run, is_unchanged in zip(watching, unchanged, strict=True):
+            if is_unchanged:
+                left.append(run)
+            else:
+                run.answered(answers.CHANGED, 0)
+        return left
 
     async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:
         answer, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
@@ -196,7 +231,7 @@ class Runner:
                 left_s = until - loop.time()
                 if left_s < LEFT_MIN_S:
                     return Failed(_LATE)
-                slow = loop.call_later(_SLOW_S, self._step_aside, asyncio.current_task())
+                slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
                 try:
                     outcome = await sandbox.run(task, partial(self._answer, until=until), min(limit_s, left_s))
                 finally:

@@ -49,7 +49,7 @@ _log = logging.getLogger("kvstore")
 
 
 class Part(Struct, array_like=True):
-    """The commands of one client, as in `ScriptRun` (`runner.py`)."""
+    """The commands of one client, as in `ScriptRun` (`contention.py`)."""
 
     database: int
     protocol: int
@@ -99,7 +99,9 @@ class Done(Struct, array_like=True, tag=4):
 
 
 class Stale(Struct, array_like=True, tag=5):
-    """A key has changed while it was read. Run again."""
+    """A key has changed while it was read. Run again. `watched` are the keys that were read until then."""
+
+    watched: tuple[WatchedKey, ...]
 
 
 class Checked(Struct, array_like=True, tag=6):
@@ -144,8 +146,6 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, ask: Ask) -> Outcome:
             return Checked(scripts.check_library(task.code))
         scripts.check(task.code)
         return Checked(None)
-    except Changed:
-        return Stale()
     except (RequestRefused, CommandError, TooMuchWork) as refused:
         return Failed(error(refused.text))
     except MemoryError:
@@ -169,8 +169,14 @@ class _Runner:
         self._selected = 0  # the database that the store will use for the next command
         self._busy_at_us = -1  # the work that was done when Lua last told that it is busy
 
-    def run(self) -> Done:
-        """Raises `Changed` and `RequestRefused`."""
+    def run(self) -> Done | Stale:
+        """Raises `RequestRefused`."""
+        try:
+            return self._run()
+        except Changed:
+            return Stale(self._copy.watched)
+
+    def _run(self) -> Done:
         task, copy = self._task, self._copy
         keys: dict[int, list[bytes]] = {}
         calls: dict[tuple[int, int], Calls] = {}

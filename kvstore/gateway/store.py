@@ -4,6 +4,9 @@ All blocks of commands that wait in one turn of the loop travel in one request: 
 another. While `UNDER_WAY_MAX` requests of a kind are unanswered, further blocks wait, and the next request has more of
 them. So the gateway works least for each command when it is busiest.
 
+If a block writes a key during the turn of a script (`contention.py`), the leader defers it. The writes of this key then
+get a lane of their own, whose requests wait at the leader. So the commands of other clients do not wait behind them.
+
 Each block gets exactly one answer, before its client gives up (`until`). Otherwise, the client would send a write again
 that still takes effect:
 
@@ -21,15 +24,18 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from random import Random
 
 from msgspec import Struct
 
 from kvstore.client.client import Client
+from kvstore.client.turns import Turn
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
-from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
+from kvstore.protocol.model import DEFERS, RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers
 from kvstore.redis.reply import error
+from kvstore.redis.touched import written_records
 from kvstore.shares import ADMINS, Caller
 
 # Redis's clients give up after 5 s, and some then send a write again.
@@ -47,6 +53,12 @@ _BLOCKS_MAX = 1024
 _REQUEST_BYTES_MAX = 512 * 1024
 # With more, a client would get an error in any case, because the store needs longer than its timeout.
 WAITING_MAX = 100_000
+# Keys with a lane of their own. Further keys share these lanes, so the leader has few requests of a gateway that wait.
+_KEY_LANES_MAX = 64
+# After this time, a key has to be deferred again to get a lane. That costs its writers one more round trip.
+_KEY_LANE_S = 1.0
+# The first keys of a block choose its lane. If a later one has a turn, the leader says so.
+_LOOKED_AT_MAX = 8
 
 Answered = Callable[[bytes, int], object]
 """Gets the replies, and a revision: whatever has changed since them is newer. If the store did not answer, that is
@@ -73,14 +85,15 @@ class Counts(Struct, frozen=True):
 
 
 class Waiting:
-    """A block that waits for its answer. `needs_log` is true if it has to go through the log, as all writes have to."""
+    """A block that waits for its answer. `needs_log` is true if it has to go through the log, as all writes have to.
+    If `may_wait` is false, it does not wait for a turn, and gets `answers.DEFERRED` instead."""
 
-    __slots__ = ("answered", "block", "needs_log", "size_bytes", "until", "writes")
+    __slots__ = ("answered", "block", "may_wait", "needs_log", "size_bytes", "until", "writes")
 
     def __init__(self, block: Block, answered: Answered, *, writes: bool, size_bytes: int, until: float) -> None:
         self.block = block
         self.answered = answered
-        self.writes = self.needs_log = writes
+        self.writes = self.needs_log = self.may_wait = writes
         self.size_bytes = size_bytes
         self.until = until
 
@@ -95,8 +108,9 @@ class Store:
         self.chance = chance
         self.counts: Counts | None = None
         """The newest counts that INFO has got."""
-        self._writes = _Lane(self, writes=True)
+        self._writes = _Lane(self, writes=True, defers=True)
         self._reads = _Lane(self, writes=False)
+        self._key_lanes: dict[bytes, _Lane] = {}  # by the key of the record
 
     def run(self, block: Block, answered: Answered, *, writes: bool, size_bytes: int, until: float) -> None:
         """Run a block. `answered` may also get `answers.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has changed.
@@ -107,23 +121,28 @@ class Store:
 
     async def ask(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
         """Run a block, and return what `run` tells. If this is cancelled, the block may still take effect."""
-        answered: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
+        waiting, answered = _awaited(block, writes, until)
+        self._add(waiting)
+        return await answered
 
-        def note(answer: bytes, revision: int) -> None:
-            if not answered.done():
-                answered.set_result((answer, revision))
-
-        size_bytes = sum([len(argument) for command in block.commands for argument in command])
-        self.run(block, note, writes=writes, size_bytes=size_bytes, until=until)
+    async def commit(self, block: Block, turn: Turn, until: float) -> tuple[bytes, int]:
+        """Run the writes of scripts like `ask`, and end their turn. Without one, they may get `answers.DEFERRED`."""
+        waiting, answered = _awaited(block, True, until)
+        waiting.may_wait = False
+        (_Lane(self, writes=True, turn=turn) if turn.keys else self._writes).add(waiting)
         return await answered
 
     def settle(self, waiting: Waiting, answer: bytes, revision: int) -> None:
         """Take the answer of the store to a block."""
-        if answer == answers.AGAIN:
+        if not answer[:1].isalpha():
+            waiting.answered(answer, revision)
+        elif answer == answers.AGAIN:
             self._add(waiting)
         elif answer == answers.NEEDS_LOG:
             waiting.needs_log = True
             self._add(waiting)
+        elif waiting.may_wait and answer.startswith(answers.DEFERRED):
+            self._lane_of(answer.removeprefix(answers.DEFERRED)).add(waiting)
         else:
             waiting.answered(answer, revision)
 
@@ -136,16 +155,45 @@ class Store:
         elif is_alone:
             waiting.answered(answers.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # it may be the fault of another block, and no block has run
-            _Lane(self, writes=waiting.needs_log).add(waiting)
+            _Lane(self, writes=waiting.needs_log, defers=waiting.needs_log).add(waiting)
 
     def _add(self, waiting: Waiting) -> None:
+        if self._key_lanes and waiting.may_wait:
+            for key in islice(written_records(self.root, waiting.block), _LOOKED_AT_MAX):
+                if key in self._key_lanes:
+                    self._key_lanes[key].add(waiting)
+                    return
         (self._writes if waiting.needs_log else self._reads).add(waiting)
+
+    def _lane_of(self, key: bytes) -> _Lane:
+        """Return the lane for the writes of a record that has a turn."""
+        lanes = self._key_lanes
+        if key not in lanes:
+            if len(lanes) >= _KEY_LANES_MAX:
+                return next(reversed(lanes.values()))
+            lanes[key] = _Lane(self, writes=True)
+            asyncio.get_running_loop().call_later(_KEY_LANE_S, lanes.pop, key)
+        return lanes[key]
+
+
+def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio.Future[tuple[bytes, int]]]:
+    """Return a block that waits, and the future that gets its answer."""
+    answered: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
+
+    def note(answer: bytes, revision: int) -> None:
+        if not answered.done():
+            answered.set_result((answer, revision))
+
+    size_bytes = sum([len(argument) for command in block.commands for argument in command])
+    return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), answered
 
 
 class _Lane:
-    """The blocks that write, or those that read."""
+    """Blocks that write, or blocks that read. With `defers`, no request waits for a turn. A request ends `turn`."""
 
-    def __init__(self, store: Store, *, writes: bool) -> None:
+    def __init__(self, store: Store, *, writes: bool, defers: bool = False, turn: Turn | None = None) -> None:
+        self._mark = (DEFERS,) if defers else ()
+        self._turn = turn
         self._store = store
         self._writes = writes
         self._waiting: deque[Waiting] = deque()
@@ -169,10 +217,13 @@ class _Lane:
             sent = self._take(now, trouble)
             if not sent:
                 continue
-            request = RunCommands(store.root, tuple([one.block for one in sent]))
+            request = RunCommands(store.root, tuple([one.block for one in sent]) + self._mark)
             timeout_s = min([one.until for one in sent]) - now
             try:
-                future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s)
+                if self._turn is None:
+                    future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s)
+                else:
+                    future = self._turn.commit(request, timeout_s)
             except KvError as failure:
                 for one in sent:
                     store.fail(one, failure, is_alone=len(sent) == 1)
@@ -202,7 +253,7 @@ class _Lane:
         failure = None if future.cancelled() else future.exception()
         if failure is None and not future.cancelled():
             result = future.result()
-            for place, (one, answer) in enumerate(zip(sent, result.answers, strict=True), 1):
+            for place, (one, answer) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
                 later = len(sent) - place if self._writes else 0  # blocks that may have taken a revision after this one
                 store.settle(one, answer, max(0, result.revision - later))
         else:

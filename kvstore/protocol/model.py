@@ -656,10 +656,21 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):
     """Run Redis commands on the records whose keys begin with `root`. The blocks may come from different clients:
-    whatever happens to one of them does not affect the others."""
+    whatever happens to one of them does not affect the others.
+
+    If a block writes a key during the turn of another client, the whole request waits. But if the last block is
+    `DEFERS`, only the one that would wait is left out, and its answer says so (`kvstore/server/turns.py`).
+    """
 
     root: bytes
     blocks: tuple[Block, ...]
+
+
+DEFERS = Block(0, 3, ())
+"""A block that does nothing. It marks a request in a way that nodes before version 10 accept as well."""
+DEFERRED_BLOCK = 0
+"""The `protocol` of a block that the leader has put in the place of a deferred one. Its only argument is the key of the
+record that has a turn. Clients cannot send such a block."""
 
 
 Read = Union[

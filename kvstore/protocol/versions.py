@@ -20,6 +20,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 10 | Redis commands know the version of their entry |
 | | DBSIZE does not read the keys, and counts those that have expired until they are deleted |
 | | the commands `_ENDS` and `_MEMBERS_AT`, with which scripts need fewer requests |
+| | the leader defers blocks of Redis commands during a turn |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 

@@ -22,3 +22,7 @@ STATISTICS = ((b"_STATISTICS",),)
 """The commands of a read with which a gateway asks for statistics. The answer is a list in Redis's protocol: the bytes
 of all records of Redis keys, and for each database that has keys a list of its number, its keys, and those with a time
 to live. A database is left out, and the bytes are null, unless the client may read all that they count."""
+
+DEFERRED = b"deferred "
+"""The block writes a key for which another client has a turn. The key of its record follows. Send the block again, in a
+request that may wait."""

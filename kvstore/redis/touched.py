@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from kvstore.protocol.model import DATABASES, prefix_end
+from kvstore.protocol.model import DATABASES, Block, prefix_end
 from kvstore.protocol.versions import VERSION
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.registry import COMMANDS, Args
@@ -46,6 +46,24 @@ def touched(root: bytes, database: int, commands: Iterable[Args], rules: int = V
             yield Touched(prefix + key, None, command.writes)
         if not keys and command.name not in _NOTHING:
             yield Touched(prefix, prefix_end(prefix), command.writes)
+
+
+def written_records(root: bytes, block: Block) -> Iterator[bytes]:
+    """Yield the records of the keys that a block names in commands that write. For COPY and MOVE, yield those of all
+    databases. This is faster than `touched`, and too rough to decide on rights."""
+    prefix = root + b"%d/" % block.database
+    for args in block.commands:
+        command = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
+        if command is None or not command.takes(args):
+            continue
+        if command.name == "SELECT" and args[1] in _DATABASES:
+            prefix = root + args[1] + b"/"
+        elif command.writes:
+            for key in command.keys.of(args):
+                if command.name in _ELSEWHERE:
+                    yield from [root + b"%d/%b" % (number, key) for number in range(DATABASES)]
+                else:
+                    yield prefix + key
 
 
 _DATABASES = frozenset(b"%d" % number for number in range(DATABASES))

@@ -424,10 +424,14 @@ class ServerNode:
         except Unavailable as error:
             reply(self._failure(frame.id, error))
             return
-        if not self._turns.begun or not self._turns.holds_back(
-            frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)
-        ):
-            self._submit(frame, mutation, reply, actor)
+        if self._turns.begun:
+            if type(mutation) is model.RunCommands and mutation.blocks[-1:] == (model.DEFERS,):
+                sent, mutation = mutation, self._turns.defer(mutation, actor)
+                if mutation is not sent:
+                    frame = msgspec.structs.replace(frame, request=msgspec.Raw(codec.encode_request(mutation)))
+            elif self._turns.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
+                return
+        self._submit(frame, mutation, reply, actor)
 
     def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         if self._access.caller(actor) == ADMINS:

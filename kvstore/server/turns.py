@@ -1,4 +1,4 @@
-"""Lets transactions that had a conflict take turns, so that each of them commits at its next attempt.
+"""Lets transactions and scripts that had a conflict take turns, so that each of them commits at its next attempt.
 
 Without turns, one of 200 transactions on the same key wins, and 199 begin again. A slow one never wins. So after a
 conflict, a client tells the leader what its transaction reads and writes (`TakeTurn`), and waits for the answer.
@@ -10,7 +10,13 @@ Rules
   turn is free, it waits only for those that have begun.
 - The client is told when the writes that came before its turn are applied. So its reads see them.
 - During a turn, a write of a key that the turn reads waits. It waits only for the turns that had begun when it came.
-  The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first.
+  The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first, unless it also writes
+  what the turn of somebody else reads.
+- A request with Redis commands carries those of many clients. If it ends with `DEFERS`, it never waits. The blocks that
+  would have to wait are replaced by a note before the request enters the log. So the answer that the session keeps says
+  which blocks have run, even if the request was sent twice.
+- A *guard* is a turn that writes nothing and cannot wait (`wait_ms` is 0). It begins at once, beside all others. With
+  it, the holder of a turn protects further keys. If it waited, it could wait for a turn that waits for the holder.
 - A turn also ends with its connection, and after `hold_ms`. In the second case its client may be dead, so the other
   turns of that client lose their places. A client that is alive asks again.
 - A turn counts only the keys that its access key may read and write. So nobody can delay a write that they could not
@@ -18,7 +24,7 @@ Rules
 
 Turns decide only *when* a write is proposed. Whether a transaction commits is still decided by its conditions, in the
 log. So turns live in the leader's memory alone, and nothing is lost if they are. For the same reason some writes may
-pass during a turn: deletes of ranges, ends of leases, Redis commands, and writes beyond the limits below.
+pass during a turn: deletes of ranges, ends of leases, FLUSHDB, and writes beyond the limits below.
 
 While no turn has begun, a write costs one check of `Turns.begun`.
 """
@@ -26,14 +32,15 @@ While no turn has begun, a write costs one check of `Turns.begun`.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from msgspec import Raw
 
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.turns import EndTurn, TakeTurn, decode_turn, written_keys
+from kvstore.redis.touched import written_records
 from kvstore.server.admission import ended
 from kvstore.server.batcher import Batcher
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
@@ -50,6 +57,8 @@ TURNS_BYTES_MAX, _TURN_BYTES_MIN = 1024 * 1024, 1024
 HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
 # Each written key is compared with this many ranges at most, and waits for this many turns.
 GUARDS_MAX = 32
+# The leader cannot pause while it looks for the keys of Redis commands. This many arguments take about 10 ms.
+_LOOKED_AT_MAX = 20_000
 
 _Name = tuple[int, int, int]  # the actor, its session, and the number of a turn or of a write
 
@@ -90,6 +99,7 @@ class _Turn:
         self.ranges = [(start, end) for start, end in request.ranges if is_own(start, end)]
         self.writes = set(filter(is_own, request.writes))
         self._sorted_writes = sorted(self.writes)
+        self.is_guard = not (request.wait_ms or request.writes)
         self.timer = timer
         self.place = _Waiter(partial(begin, self), is_turn=True)
         self.behind: dict[_Waiter, None] = {}  # in the order of their coming
@@ -98,6 +108,10 @@ class _Turn:
         self.share = (0, 0)  # the caller, and the bytes that it holds
         self.is_out_of_order = False  # it has passed a turn with which it clashes, or such a turn has passed it
         self.is_next = False  # it has begun, or waits only for turns that have begun, and none may pass it any more
+
+    def includes(self, other: _Turn) -> bool:
+        """Return True if the other turn is this one, or a guard of the same client."""
+        return other is self or (other.is_guard and other.name[:2] == self.name[:2])
 
     def clashes(self, other: _Turn) -> bool:
         return self.disturbs(other) or other.disturbs(self)
@@ -159,7 +173,7 @@ class Turns:
         if isinstance(request, EndTurn):
             if known is not None:
                 commit = self._held.get((actor, request.session, request.seq))
-                if commit is not None and known in self.begun:
+                if commit is not None and known in self.begun and all(map(known.includes, commit.waits_for)):
                     commit.stop_waiting()
                     commit.go()
                 self._end([known])
@@ -174,7 +188,7 @@ class Turns:
         self._turns_usage.add(caller, size_bytes)
         turn = _Turn(request, rights, actor, self._begin, Countdown(self._call_later))
         turn.answer, turn.connection, turn.share = answer, connection, (caller, size_bytes)
-        clashing = set(filter(turn.clashes, self._turns.values()))
+        clashing = set() if turn.is_guard else set(filter(turn.clashes, self._turns.values()))
         for earlier in clashing:
             if earlier.place.strangers <= clashing:
                 turn.place.wait_for(earlier)
@@ -190,11 +204,12 @@ class Turns:
     def holds_back(self, write: codec.Write, mutation: model.Mutation, actor: int, go: Callable[[], None]) -> bool:
         """Return True if the write has to wait for a turn. Then `go` is called later, once."""
         before: dict[_Turn, None] = {}
-        for key in written_keys(mutation):
-            before.update(self._readers.get(key, ()))
-            for turn in self._range_readers:
-                if any(start <= key and (not end or key < end) for start, end in turn.ranges):
-                    before[turn] = None
+        if type(mutation) is model.RunCommands:
+            keys: Iterable[bytes] = (key for _, key in self._guarded(mutation, actor))
+        else:
+            keys = written_keys(mutation)
+        for key in keys:
+            before.update(dict.fromkeys(self._guards(key)))
             if len(before) >= GUARDS_MAX:
                 break
         if not before:
@@ -216,6 +231,32 @@ class Turns:
         for turn in before:
             waiter.wait_for(turn)
         return True
+
+    def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
+        """Return the request with a note in the place of each block that would have to wait, or the request itself."""
+        notes = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
+        if not notes or self._batcher.entry_version < versions.WITH_REDIS_LOAD:  # older members do not know the notes
+            return request
+        return model.RunCommands(request.root, tuple([notes.get(at, one) for at, one in enumerate(request.blocks)]))
+
+    def _guarded(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
+        """Yield each key that the request writes and a turn reads, after the place of its block."""
+        rights, words = self._machine().access.rights(actor), 0
+        for at, block in enumerate(request.blocks):
+            words += sum(map(len, block.commands))
+            if rights is None or words > _LOOKED_AT_MAX:
+                return
+            for key in written_records(request.root, block):
+                if self._guards(key) and rights.writes.hold(key, None):
+                    yield at, key
+
+    def _guards(self, key: bytes) -> list[_Turn]:
+        """Return the turns that have begun, and read this key."""
+        turns = list(self._readers.get(key, ()))
+        for turn in self._range_readers:
+            if any(start <= key and (not end or key < end) for start, end in turn.ranges):
+                turns.append(turn)
+        return turns
 
     def gone(self, connection: ClientConnection) -> None:
         """End the turns of a connection that was closed."""

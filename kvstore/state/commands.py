@@ -88,6 +88,8 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
         return True
     words = 0
     for block in request.blocks if rights.uses_redis else ():
+        if block == model.DEFERS:
+            continue
         words += 4 + sum(map(len, block.commands[:4]))
         if words > _LOOKED_AT_MAX:
             return False
@@ -101,6 +103,9 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
     results: list[bytes] = []
     size_bytes = 0
     for block in paced(request.blocks, 1):
+        if block.protocol == model.DEFERRED_BLOCK:
+            results.append(answers.DEFERRED + block.commands[0][0])
+            continue
         if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
             results.append(answers.AGAIN)
             continue
@@ -150,6 +155,8 @@ def _is_full(view: Overlay) -> bool:
 
 def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> bytes:
     """Run the commands of a block, write what they have changed, and return their replies."""
+    if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
+        return b""
     records = _Records(view)
     now_ms, committed_ms, seed = moment.now_ms, moment.committed_ms, moment.seed or view.revision
     if not _are_unchanged(records, root, block.watched, now_ms, committed_ms):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.gateway.connection import Connection, handler
+from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.libraries import Library, packed, unpacked
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.matching import fitting
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runner import ScriptRun
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.store import error_reply
 from kvstore.protocol.errors import KvError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.gateway.connection import Connection, handler
+from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runner import ScriptRun
 from kvstore.gateway.runs import NO_SCRIPT, keys_of
 from kvstore.gateway.texts import BY_SHA, with_texts
 from kvstore.redis.errors import CommandError, wrong_count

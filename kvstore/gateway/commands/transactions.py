@@ -10,10 +10,10 @@ from contextlib import suppress
 
 from kvstore.gateway.commands.information import info_text, read_counts
 from kvstore.gateway.connection import HANDLERS, Connection, Transaction, handler
+from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command
-from kvstore.gateway.runner import ScriptRun
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.store import NO_REVISION, refusal
 from kvstore.gateway.texts import RUN_LUA, with_texts

@@ -11,7 +11,7 @@ from unittest import mock
 from kvstore.client.client import Client
 from kvstore.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
 from kvstore.protocol.errors import Refused, Unavailable
-from kvstore.protocol.model import Block, CommandsResult, RunCommands
+from kvstore.protocol.model import DEFERS, Block, CommandsResult, RunCommands
 from tests.fakes.gateway import OwnGateway
 from tests.patience import until
 from tests.stores import embedded_store
@@ -54,7 +54,7 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     assert b"store" not in answer
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
-    assert request.blocks == (block(b"in time"),)
+    assert request.blocks == (block(b"in time"), DEFERS)
     assert timeout_s <= 30
     future.set_result(CommandsResult(2, (b":2\r\n",)))
     assert await in_time == (b":2\r\n", 2)

@@ -1,0 +1,159 @@
+"""Sorts script runs into lines, so that scripts on contested keys take turns, and other scripts do not wait for them.
+
+A key is *contested* if a script could not commit because of it: another client had changed it, or had a turn for it.
+
+- All runs begin in the **common line**, which takes no turns. Without contention, there is no other line.
+- A run that declares a contested key joins the line of this key. Keys that one run declares share a line.
+- If the contested key was not declared, nobody knows which run of the batch has read it. So each script of the batch
+  gets a line of its own. If it loses there again, that line learns the key.
+- A line that has contested keys takes a turn for them before each batch (`runner.py`).
+
+After `_REMEMBERED_S`, all of this is forgotten. During a turn, nobody can see whether it is still needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+
+from msgspec import Struct
+
+from kvstore.gateway.requests import Command
+from kvstore.gateway.store import Answered
+from kvstore.protocol.model import WatchedKey
+from kvstore.protocol.turns import TURN_KEYS_MAX
+
+# If a key stays contested, one batch is lost in this time. That is about one of some hundred.
+_REMEMBERED_S = 2.0
+# With more lines, the batches would be small, and would wait for sandboxes during their turns.
+_LINES_MAX = 8
+# The other half of a turn is for the keys that the runs declare.
+_LINE_KEYS_MAX = TURN_KEYS_MAX // 2
+# More would make the first run of a batch wait long for the last.
+_TOGETHER_MAX = 64
+_TOGETHER_BYTES_MAX = 8 * 1024 * 1024
+
+
+class ScriptRun(Struct):
+    """Commands of one client that run with nothing in between.
+
+    Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
+    `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
+    `runs_alone` is true if it has failed together with others. If it has lost an attempt, `lost_s` is how long that
+    took.
+    """
+
+    database: int
+    protocol: int
+    commands: Sequence[Command]
+    keys: Sequence[bytes]
+    answered: Answered
+    until: float
+    watched: tuple[WatchedKey, ...] = ()
+    runs_alone: bool = False
+    lost_s: float | None = None
+
+    @property
+    def script(self) -> int:
+        """A hash of the first commands with their first arguments. For EVAL, that is the text of the script."""
+        return hash(tuple([word for command in self.commands[:4] for word in command[:2]]))
+
+
+class Line:
+    """Runs that go in batches, one batch after the other. `worker` is the task that takes the next batch."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[ScriptRun] = deque()
+        self.contested: dict[bytes, None] = {}  # keys of records; the newest one is last
+        self.worker: asyncio.Task[None] | None = None
+
+    def take(self) -> list[ScriptRun]:
+        """Remove and return the next runs that may go together."""
+        waiting, runs, size_bytes = self.waiting, list[ScriptRun](), 0
+        while waiting and len(runs) < _TOGETHER_MAX:
+            if runs:
+                size_bytes += sum([sum(map(len, command)) for command in waiting[0].commands])
+                if size_bytes > _TOGETHER_BYTES_MAX or runs[0].runs_alone or waiting[0].runs_alone:
+                    break
+            runs.append(waiting.popleft())
+        return runs
+
+
+class Lines:
+    """The lines of one access key. Contested keys are named by their records, which begin with `root`."""
+
+    def __init__(self, root: bytes) -> None:
+        self._root = root
+        self.common = Line()
+        self._lines: list[Line] = []
+        self._by_key: dict[bytes, Line] = {}
+        self._by_script: dict[int, Line] = {}
+
+    def record(self, database: int, key: bytes) -> bytes:
+        return self._root + b"%d/%b" % (database, key)
+
+    def of(self, run: ScriptRun) -> Line:
+        """Return the line in which a run has to wait."""
+        if not self._lines:
+            return self.common
+        for key in self._declared(run):
+            if key in self._by_key:
+                return self._by_key[key]
+        return self._by_script.get(run.script, self.common)
+
+    def wanted(self, line: Line) -> list[bytes]:
+        """Return the keys for the next turn of a line. The most important ones are first."""
+        declared = chain.from_iterable(map(self._declared, islice(line.waiting, _TOGETHER_MAX)))
+        return list(dict.fromkeys(chain(line.contested, islice(declared, 4 * TURN_KEYS_MAX))))
+
+    def note_loss(self, line: Line, runs: Sequence[ScriptRun], keys: Sequence[bytes]) -> None:
+        """Note that a batch of this line could not commit because of these keys. They may be unknown."""
+        undeclared, contested = dict.fromkeys(keys), frozenset(keys)
+        for run in runs:
+            own = [key for key in self._declared(run) if key in contested]
+            if own:
+                joined = self._line_for(run)
+                self._learn(joined, own)
+                for key in own[:_LINE_KEYS_MAX]:
+                    self._by_key.setdefault(key, joined)
+                for key in own:
+                    undeclared.pop(key, None)
+        if keys and not undeclared:
+            return
+        is_certain = line is not self.common or len({run.script for run in runs}) == 1
+        for joined in {self._line_of_script(run): None for run in runs}:
+            if is_certain:
+                self._learn(joined, list(undeclared))
+
+    def _declared(self, run: ScriptRun) -> Iterator[bytes]:
+        """Yield the records of the first keys that a run declares. Further ones count as undeclared."""
+        prefix = self.record(run.database, b"")
+        return (prefix + key for key in run.keys[:TURN_KEYS_MAX])
+
+    def _line_for(self, run: ScriptRun) -> Line:
+        """Return the line of a run. In the place of the common line, return a new one if there is room."""
+        line = self.of(run)
+        if line is not self.common:
+            return line
+        if len(self._lines) >= _LINES_MAX:
+            self._lines.append(self._lines.pop(0))
+        else:
+            if not self._lines:
+                asyncio.get_running_loop().call_later(_REMEMBERED_S, self._forget)
+            self._lines.append(Line())
+        return self._lines[-1]
+
+    def _line_of_script(self, run: ScriptRun) -> Line:
+        """Return the line of a run like `_line_for`. If it has none yet, all runs of its script will join this one."""
+        if self.of(run) is self.common:
+            self._by_script[run.script] = self._line_for(run)
+        return self.of(run)
+
+    def _learn(self, line: Line, keys: Sequence[bytes]) -> None:
+        line.contested = dict.fromkeys(list({**line.contested, **dict.fromkeys(keys)})[-_LINE_KEYS_MAX:])
+
+    def _forget(self) -> None:
+        """Let new runs join the common line. Runs that wait in another line still take their turns."""
+        self._lines, self._by_key, self._by_script = [], {}, {}

@@ -1,0 +1,201 @@
+"""Scripts whose keys others write: real nodes and gateways, on a simulated network in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from itertools import count
+from random import Random
+from typing import Any
+
+import hiredis
+import pytest
+
+from kvstore.client.turns import HOLD_S_MIN, Turn
+from kvstore.gateway.sandbox import Sandboxes
+from kvstore.redis import table as tables
+from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
+from tests.kvstore.server.test_relay import NAMES, Cluster, running
+
+POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
+POP_UNDECLARED = (b"EVAL", b"return redis.call('LPOP', 'jobs')", b"0")
+PUSH = (b"RPUSH", b"jobs", b"job")
+OTHER = (b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"other")
+
+
+class World:
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.done: Counter[str] = Counter()
+        self._gateways: list[OwnGateway] = []
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def gateway(self) -> OwnGateway:
+        gateway = OwnGateway(self.cluster.client(*NAMES), Random(len(self._gateways)))
+        gateway.backend.sandboxes = Sandboxes(OwnSandbox)
+        self._gateways.append(gateway)
+        return gateway
+
+    async def ask(self, gateway: OwnGateway, *commands: Command) -> Any:
+        """Return the last reply. None may be an error."""
+        with gateway.connected() as redis:
+            replies = await redis.run(*commands)
+        assert not any(isinstance(reply, hiredis.ReplyError) for reply in replies), replies
+        return replies[-1]
+
+    def repeat(self, name: str, call: Callable[[], Awaitable[object]]) -> None:
+        async def work() -> None:
+            while True:
+                await call()
+                self.done[name] += 1
+
+        self._tasks.append(self.cluster.loop.create_task(work()))
+
+    def loop(self, name: str, gateway: OwnGateway, *commands: Command) -> None:
+        self.repeat(name, lambda: self.ask(gateway, *commands))
+
+    def seconds_for(self, name: str, times: int) -> float:
+        """Return how long it takes until a loop has run this often."""
+        began, goal = self.cluster.loop.time(), self.done[name] + times
+        self.cluster.until(lambda: self.done[name] >= goal or any(task.done() for task in self._tasks))
+        for task in self._tasks:
+            assert not task.done(), task.exception()
+        return self.cluster.loop.time() - began
+
+    def timed(self, call: Coroutine[Any, Any, object]) -> float:
+        began = self.cluster.loop.time()
+        self.cluster.do(call)
+        return self.cluster.loop.time() - began
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for gateway in self._gateways:
+            await gateway.backend.close()
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with running(Cluster()) as cluster:
+        cluster.lead("n1")
+        cluster.until(lambda: cluster.nodes["n1"].machine.version >= 10)
+        world = World(cluster)
+        yield world
+        cluster.do(world.close())
+        turns = [node._turns for node in cluster.nodes.values()]
+        cluster.until(lambda: not any(each._turns or each._held or each._readers for each in turns))
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [[POP], [POP_UNDECLARED], [(b"MULTI",), POP, (b"EXEC",)]],
+    ids=["declared", "undeclared", "transaction"],
+)
+def test_a_script_keeps_a_quarter_of_its_rate_among_four_writers(world: World, commands: list[Command]) -> None:
+    own, other = world.gateway(), world.gateway()
+    world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 300)))
+    world.loop("pop", own, *commands)
+    alone_s = world.seconds_for("pop", 15)
+    for gateway in (own, own, other, other):
+        world.loop("push", gateway, PUSH)
+    assert world.seconds_for("pop", 15) < 4 * alone_s
+    assert world.done["push"] >= 4 * 10, "the writers do not starve either"
+
+
+def test_gateways_share_a_key_evenly_and_keep_their_batches(world: World) -> None:
+    gateways = [world.gateway() for _ in range(3)]
+    for name, gateway in zip("abc", gateways, strict=True):
+        for _ in range(8):
+            world.loop(name, gateway, OTHER)
+    world.seconds_for("a", 24)
+    world.done.clear()
+    revision = world.cluster.nodes["n1"].machine.revision
+    world.seconds_for("a", 80)
+    assert all(64 <= world.done[name] <= 96 for name in "bc")
+    assert world.done.total() >= 6 * (world.cluster.nodes["n1"].machine.revision - revision)
+
+
+def test_a_turn_does_not_let_a_script_disturb_the_turn_for_another_key(world: World) -> None:
+    own, other = world.gateway(), world.gateway()
+    for _ in range(2):
+        world.loop("set", other, (b"INCR", b"a"))
+    world.loop("both", own, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a"))
+    world.seconds_for("both", 3)
+    world.cluster.do(Turn(other.backend.own.client, Random(1)).take([b"redis/0/b"], 1, 0))
+    assert world.seconds_for("both", 2) > HOLD_S_MIN / 2
+
+
+def test_a_script_wins_although_it_reads_other_keys_each_time(world: World) -> None:
+    own, other, numbers = world.gateway(), world.gateway(), count()
+    follow = b"local name = redis.call('GET', 'newest'); return redis.call('INCR', name)"
+    world.cluster.do(world.ask(own, (b"SET", b"newest", b"0")))
+
+    async def move_on() -> None:
+        world.done["newest"] = number = next(numbers)
+        await world.ask(other, (b"SET", b"newest", b"%d" % number))
+
+    def disturb() -> Awaitable[object]:
+        newest = world.done["newest"]
+        return world.ask(other, *[(b"INCR", b"%d" % number) for number in (newest - 2, newest - 1, newest)])
+
+    world.repeat("move", move_on)
+    for _ in range(2):
+        world.repeat("disturb", disturb)
+    world.loop("script", own, (b"EVAL", follow, b"0"))
+    assert world.seconds_for("script", 5) < 1
+
+
+def test_a_script_wins_although_it_reads_more_keys_than_a_turn_names(world: World) -> None:
+    own, other, chance = world.gateway(), world.gateway(), Random(1)
+    names = [b"%d" % number for number in range(600)]
+    for _ in range(3):
+        world.repeat("write", lambda: world.ask(other, (b"INCR", chance.choice(names))))
+    world.seconds_for("write", 3)
+    script = b"return redis.call('DEL', unpack(KEYS))"
+    assert world.timed(world.ask(own, (b"EVAL", script, b"600", *names))) < 0.5
+
+
+def test_a_large_read_ends_although_its_key_is_being_written(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
+    own = world.gateway()
+    world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 400)))
+    for _ in range(3):
+        world.loop("push", own, PUSH)
+    world.seconds_for("push", 3)
+    script = b"return #redis.call('LRANGE', 'jobs', 0, -1)"
+    assert world.timed(world.ask(own, (b"EVAL_RO", script, b"0"))) < 0.5
+
+
+@pytest.mark.parametrize("pop", [POP, POP_UNDECLARED], ids=["declared", "undeclared"])
+def test_a_gateway_that_stops_in_its_turn_delays_only_its_keys_and_not_for_long(world: World, pop: Command) -> None:
+    own, stopped = world.gateway(), world.gateway()
+    world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 9), OTHER))
+    world.cluster.do(Turn(stopped.backend.own.client, Random(1)).take([b"redis/0/jobs"], 1, 0))
+    for name, command in ("pop", pop), ("push", PUSH), ("other", OTHER), ("set", (b"SET", b"a", b"1")):
+        for _ in range(3):
+            world.loop(name, own, command)
+    waited_s = world.seconds_for("other", 9)
+    assert world.done["set"] >= 9
+    assert world.done["pop"] == world.done["push"] == 0
+    world._tasks[6:], others = [], world._tasks[6:]
+    for task in others:
+        task.cancel()
+    assert waited_s + world.seconds_for("pop", 1) + world.seconds_for("push", 1) < HOLD_S_MIN + 0.2
+
+
+def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> None:
+    own, other = world.gateway(), world.gateway()
+
+    async def often(gateway: OwnGateway, command: Command) -> list[int]:
+        return [await world.ask(gateway, command) for _ in range(12)]
+
+    work = asyncio.gather(
+        *[often(gateway, command) for gateway in (own, other) for command in (OTHER, (b"INCR", b"other"))]
+    )
+    world.cluster.until(lambda: world.cluster.nodes["n1"]._turns._held)
+    for name in ("n2", "n3"):
+        world.cluster.network.cut("n1", name)
+    world.cluster.until(work.done)
+    assert sorted(number for numbers in work.result() for number in numbers) == list(range(1, 49))
