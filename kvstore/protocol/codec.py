@@ -4,6 +4,7 @@ There are three formats:
 
 1. **Requests and results** (`encode_request`, `decode_mutation`, `encode_result`, …).
 2. **Batches**: the payload of a log entry, `[version, log_time_ms, [[session, seq, acked_below, request, actor], …]]`.
+   Since version 10, a `ClockStamp` may follow.
 3. **Frames** of the native protocol: a length (4 bytes, big-endian), then one of the frame structs below. A frame
    carries its request still encoded (`Raw`). So the server puts it into a batch without encoding it again. Answers come
    in any order; the `id` says to which frame they belong.
@@ -48,12 +49,25 @@ class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     actor: int = 0
 
 
+class ClockStamp(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The input of Redis time (`state/redis_time.py`).
+
+    - `low_ms`, `high_ms`: the bounds of the real time that the clocks of a majority confirm, since 1970.
+    - `elapsed_ms`: at least this time has passed since the stamp before it.
+    """
+
+    low_ms: int
+    high_ms: int
+    elapsed_ms: int
+
+
 class Batch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """`version` is the cluster's when the entry was proposed. A node that does not know it cannot apply the batch."""
 
     version: int
     log_time_ms: int
     items: tuple[BatchItem, ...]
+    clocks: ClockStamp | None = None  # since version 10
 
 
 class RawBatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -454,8 +468,11 @@ def decode_events(events: list[Raw]) -> tuple[model.Event, ...]:
     return tuple(_decode(_event_decoder, event, "event", "malformed_frame") for event in events)
 
 
-def encode_batch(log_time_ms: int, items: Sequence[RawBatchItem | RawActorItem], version: int) -> bytes:
-    return _encoder.encode((version, log_time_ms, items))  # a `Batch`
+def encode_batch(
+    log_time_ms: int, items: Sequence[RawBatchItem | RawActorItem], version: int, clocks: ClockStamp | None = None
+) -> bytes:
+    """Return an encoded `Batch`."""
+    return _encoder.encode((version, log_time_ms, items) if clocks is None else (version, log_time_ms, items, clocks))
 
 
 def decode_batch(data: Buffer) -> Batch:

@@ -21,6 +21,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | DBSIZE does not read the keys, and counts those that have expired until they are deleted |
 | | the commands `_ENDS` and `_MEMBERS_AT`, with which scripts need fewer requests |
 | | the leader defers blocks of Redis commands during a turn |
+| | Redis keys have a time of their own, which the clocks of a majority confirm |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 

@@ -25,12 +25,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from kvstore.protocol import versions
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
 from kvstore.raft import proofs
 from kvstore.raft.alarm import Alarm
 from kvstore.raft.changes import Changes
+from kvstore.raft.clocks import Bounds, Clocks
 from kvstore.raft.config import RaftConfig, RaftStatus, role_of
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
@@ -48,7 +50,16 @@ from kvstore.raft.roster import Roster, own_identity
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.storage_failure import StorageFailure
 from kvstore.raft.wire import messages
-from kvstore.raft.wire.messages import AppendReply, Message, PreVoteReply, ReadAck, TermNotice, VoteReply
+from kvstore.raft.wire.messages import (
+    AppendReply,
+    ClockReply,
+    ClockRequest,
+    Message,
+    PreVoteReply,
+    ReadAck,
+    TermNotice,
+    VoteReply,
+)
 from kvstore.raft.wire.outbox import Outbox
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Log
@@ -69,8 +80,8 @@ class RaftNode:
     """One member of the cluster.
 
     - `machine`: the state machine. A snapshot install replaces everything in it, so do not keep parts of it.
-    - `on_leadership(leads)`, `on_applied()`, `on_fatal(error)`: callbacks that may be replaced. `on_applied` is called
-      after each turn that applied something, and after a snapshot was installed.
+    - `on_leadership(leads)`, `on_applied()`, `on_peer_up()`, `on_fatal(error)`: callbacks that may be replaced.
+      `on_applied` is called after each turn that applied something, and after a snapshot was installed.
     """
 
     def __init__(
@@ -88,6 +99,7 @@ class RaftNode:
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         self.on_applied: Callable[[], None] = lambda: None
+        self.on_peer_up: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
         self._wal: Wal
@@ -105,6 +117,7 @@ class RaftNode:
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
+        self._clocks = Clocks(config.name)
         self._applying = Slices()  # a long entry takes several turns
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
         self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
@@ -329,6 +342,22 @@ class RaftNode:
             self._reads.request(done)
             self._wake()
 
+    def ask_clocks(self) -> None:
+        """Ask the other voters for their wall clocks. Call this regularly, to keep `real_time` exact."""
+        if self._refusal() is not None or self._sole_voter:
+            return
+        clock = self._env.clock
+        request = ClockRequest(self._engine.term, self._clocks.begin_round(clock.monotonic(), clock.wall_ms()))
+        for member in self.members:
+            is_asked = member.voter and self._transport.connected(member.name)
+            if is_asked and self._roster.version_of(member.name, member.node_id) >= versions.WITH_REDIS_LOAD:
+                self._transport.send(member.name, messages.encode(request))
+
+    def real_time(self) -> Bounds | None:
+        """Return the bounds of the real time that the clocks of a majority confirm, or None if they are not known."""
+        clock = self._env.clock
+        return self._clocks.bounds(clock.monotonic(), clock.wall_ms())
+
     def add_learner(self, member: Member, done: Done, *, version: int = 0) -> None:
         self._changes.add_learner(member, done, version)
 
@@ -373,6 +402,7 @@ class RaftNode:
 
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
+        self.on_peer_up()
         self._replicas.up(name)
         self._wake()
 
@@ -440,7 +470,12 @@ class RaftNode:
                 self._guard.dropped["malformed"] += 1
                 self._limited_log.warning("malformed message", "malformed", sender=peer, error=str(error))
                 continue
-            if peer not in self._roster.voters and not self._roster.may_say(peer, message, self.leader):
+            if type(message) is ClockRequest:
+                reply = ClockReply(self._engine.term, message.round, self._env.clock.wall_ms())
+                self._transport.send(peer, messages.encode(reply))
+            elif type(message) is ClockReply:
+                self._clocks.answered(peer, message.round, message.wall_ms, now)
+            elif peer not in self._roster.voters and not self._roster.may_say(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
                 # If the peer has got its vote since it connected, its next handshake proves that.
                 why = f"{peer} has sent {type(message).__name__}, but is not known as a voter"
@@ -658,6 +693,7 @@ class RaftNode:
         self._members_stale, self._identify_due = False, True
         self._members = self._reads.members = self._changes.members = members = self._apply_roster()
         self._guard.set_members(members)
+        self._clocks.voters = members.voters
         self._sole_voter = members.voters == {self.config.name}
         self._engine.set_members(members.voters, members.learners)
         self._replicas.set_members(members.voters | members.learners)

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from kvstore.protocol import versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
-from kvstore.protocol.model import VALUE_BYTES_MAX, prefix_end
+from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.counts import Allowance
 from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
@@ -68,9 +68,11 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     """The record of a key.
 
     - `body`: a string, or the members.
-    - `deadline_ms`: when the key expires, in log time. 0: never.
+    - `deadline_ms`: when the key expires, in Redis time (`state/redis_time.py`). 0: never.
     - `looked_at_ms`: the time of the key's record in the expiry index. 0: it has none. It is never after the deadline.
     - `info`: what a type has to know besides the members.
+    - `leapt_ms`: `Shared.leapt_ms` when the deadline was written. Later leaps move the deadline. None: the time was
+      sure, and nothing moves it. A 0 is not stored, so records from before version 10 keep their form.
     """
 
     kind: int
@@ -78,6 +80,7 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     deadline_ms: int = 0
     looked_at_ms: int = 0
     info: bytes = b""
+    leapt_ms: int | None = 0
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -97,11 +100,13 @@ class Key:
         "deadline_ms",
         "info",
         "is_changed",
+        "is_deadline_sure",
         "is_new",
         "is_stored",
         "kind",
         "looked_at_ms",
         "name",
+        "stored_deadline_ms",
         "table",
         "value",
     )
@@ -113,6 +118,8 @@ class Key:
         self.counted_bytes = len(self.value)  # of the value, in the budget of the request
         self.table: Table = body if isinstance(body, Table) else _NO_TABLE
         self.deadline_ms = 0
+        self.stored_deadline_ms = 0  # as it was loaded
+        self.is_deadline_sure = False  # no leap of the time moves that deadline
         self.looked_at_ms = 0
         self.info = b""
         self.is_stored = False  # there is a record for it
@@ -144,9 +151,10 @@ class Key:
 class Shared:
     """The time, the records and the messages that all databases of a request share.
 
-    - `now_ms`: the time for all commands of the request, in log time.
+    - `now_ms`: the time for all commands of the request, in Redis time (`state/redis_time.py`).
     - `lives_from_ms`: the time from which times to live count. It is later than `now_ms` if a script began long ago.
-    - `committed_ms`: the newest log time that every node has or will have. In `apply`, it is `now_ms`.
+    - `committed_ms`: the newest time that every node has or will have. In `apply`, it is `now_ms`.
+    - `is_time_sure`: false if the real time may be much later. `leapt_ms`: the sum of the leaps after such times.
     - `writes`: false if the request may change nothing.
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
@@ -164,6 +172,8 @@ class Shared:
         "allowance",
         "committed_ms",
         "count_keys",
+        "is_time_sure",
+        "leapt_ms",
         "lives_from_ms",
         "messages",
         "now_ms",
@@ -180,6 +190,8 @@ class Shared:
         self.root = root
         self.now_ms = self.lives_from_ms = now_ms
         self.committed_ms = committed_ms
+        self.is_time_sure = False
+        self.leapt_ms = 0
         self.writes = writes
         self.seed = seed
         self.rules = versions.VERSION
@@ -370,8 +382,17 @@ class Database:
         self._work.spend(3 + len(body) // 4 if isinstance(body, dict) else 3)
         key = Key(name, stored.kind, body if isinstance(body, bytes) else self._table(body))
         key.deadline_ms, key.looked_at_ms, key.info = stored.deadline_ms, stored.looked_at_ms, stored.info
+        if stored.deadline_ms:
+            key.deadline_ms = key.stored_deadline_ms = self._deadline_of(stored)
+            key.is_deadline_sure = stored.leapt_ms is None
         key.is_stored = True
         return key
+
+    def _deadline_of(self, stored: Stored) -> int:
+        """Return the deadline of a record, moved by the leaps since it was written."""
+        if not stored.deadline_ms or stored.leapt_ms is None or self.shared.leapt_ms <= stored.leapt_ms:
+            return stored.deadline_ms
+        return min(INT64_MAX, stored.deadline_ms + self.shared.leapt_ms - stored.leapt_ms)
 
     def _table(self, stored: dict[bytes, bytes] | Large) -> Table:
         return Table(self.shared.view, self.shared.root, stored)
@@ -392,8 +413,15 @@ class Database:
             key.is_changed = True
 
     def record(self, name: bytes) -> bytes | None:
-        """Return the record of a key as it was before this request."""
-        return self.shared.view.get(self.prefix + name)
+        """Return the record of a key as it was before this request, for a reader that knows nothing of leaps."""
+        record = self.shared.view.get(self.prefix + name)
+        if record is None or not self.shared.leapt_ms:
+            return record
+        stored = decode_record(record)  # `find` has counted this work once, and the reply counts by its size
+        deadline_ms = self._deadline_of(stored)
+        if deadline_ms == stored.deadline_ms:
+            return record
+        return _encode(msgspec.structs.replace(stored, deadline_ms=deadline_ms, leapt_ms=None))
 
     # --- all keys -----------------------------------------------------------------------------------------------------
 
@@ -437,7 +465,12 @@ class Database:
             elif not key.looked_at_ms or key.deadline_ms < key.looked_at_ms:
                 self._look_at(key, key.deadline_ms)
             body = key.value if key.kind == Kind.STRING else self._stored_table(key)
-            stored = Stored(key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)
+            stored: tuple[object, ...] = (key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)  # a `Stored`
+            if key.deadline_ms:
+                if key.is_deadline_sure if key.deadline_ms == key.stored_deadline_ms else self.shared.is_time_sure:
+                    stored += (None,)
+                elif self.shared.leapt_ms:
+                    stored += (self.shared.leapt_ms,)
             self.shared.view.put(self.prefix + key.name, _encode(stored))
             key.is_stored = True
             key.is_changed = key.table.is_changed = False

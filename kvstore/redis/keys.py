@@ -15,6 +15,7 @@ from kvstore.redis.registry import ALL, NO_KEYS, TWO, Args, command
 from kvstore.redis.reply import Reply
 from kvstore.redis.scans import cut, page
 from kvstore.redis.times import deadline_or_past
+from kvstore.redis.view import TimeNotCommitted
 
 NAMES = {
     Kind.STRING: "string",
@@ -324,5 +325,7 @@ def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
 
 @command("TIME", 1, NO_KEYS)
 def time(db: Database, args: Args) -> Reply:
+    if db.now_ms > db.shared.committed_ms:
+        raise TimeNotCommitted  # otherwise another node, or the next leader, could show an earlier time
     seconds, milliseconds = divmod(db.now_ms, 1000)
     return [b"%d" % seconds, b"%d" % (1000 * milliseconds)]

@@ -20,7 +20,7 @@ def is_time_option(option: bytes) -> bool:
 
 
 def deadline(db: Database, command: str, option: bytes, text: bytes) -> int:
-    """Return the time at which a key expires, in milliseconds of log time.
+    """Return the time at which a key expires, in milliseconds of Redis time.
 
     Raises `CommandError` unless the number is positive.
     """

@@ -32,6 +32,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.log_clock import LogClock
+from kvstore.server.redis_clock import RedisClock
 from kvstore.server.replies import Reply, not_leading, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS
@@ -99,6 +100,7 @@ class Batcher:
         env: Environment,
         raft: RaftNode,
         log_clock: LogClock,
+        redis_clock: RedisClock,
         failure: Callable[[int, KvError], codec.Failure],
         on_pressure: Callable[[bool], None],
         slow: SlowRequests,
@@ -107,6 +109,7 @@ class Batcher:
         self._env = env
         self._raft = raft
         self._log_clock = log_clock
+        self._redis_clock = redis_clock
         self._failure = failure
         self._on_pressure = on_pressure
         self._slow = slow
@@ -257,7 +260,8 @@ class Batcher:
         return entry, taken
 
     def _propose(self, entry: _Entry, callers: list[int]) -> None:
-        payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version)
+        clocks = self._redis_clock.stamp() if self.entry_version >= versions.WITH_REDIS_LOAD else None
+        payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version, clocks)
         self._in_flight += 1
         for caller in callers:
             self._under_way[caller] += 1

@@ -5,6 +5,7 @@ has asked for one.
 Each of these is a log entry, so all nodes do the same at the same place. This module only decides when to propose it.
 The leader looks once a second, and proposes a task only after the last one of its kind is done. While the cluster's
 version is below that of this program, it looks ten times a second, so that a new cluster soon has the newest version.
+Once a second, every node also asks the voters for their clocks (`raft/clocks.py`).
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ class Maintenance:
         if now - self._looked_at < _INTERVAL_S * 0.9:
             return
         self._looked_at = now
+        self._raft.ask_clocks()
         if self._raft.accepting:
             self._expire_leases()
             now_ms = self._log_clock.now_ms()

@@ -59,6 +59,7 @@ from kvstore.server.native import NativeListener, NativeStats
 from kvstore.server.quota import QUOTA, Quota
 from kvstore.server.reads import Reads, Waiting
 from kvstore.server.recovery import Recovery
+from kvstore.server.redis_clock import RedisClock
 from kvstore.server.relay import Relay
 from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.screening import Screening
@@ -147,6 +148,7 @@ class ServerNode:
         self.birth: Birth | None = None  # while this node waits for it
         self._raft: RaftNode
         self._log_clock: LogClock
+        self._redis_clock: RedisClock
         self._batcher: Batcher
         self._screening: Screening
         self._turns: Turns
@@ -635,6 +637,7 @@ class ServerNode:
         self.leader_changes += 1
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
         self._log_clock.forget_own()
+        self._redis_clock.leadership_changed()
         if not leading:
             self._turns.end_all(not_leading(self._raft))
         self._batcher.leadership_changed(leading)
@@ -645,6 +648,7 @@ class ServerNode:
             self._log_clock.observe(machine.log_time_ms, machine.stamped_index)
         elif raft.is_leader and machine.applied_term == raft.term:
             self._log_clock.begin()
+        self._redis_clock.observe(machine.redis_time)
         if machine.access is not self._access:
             self._access_changed(machine.access)
         self._reads.applied()
@@ -717,10 +721,19 @@ class ServerNode:
     def _assemble(self) -> None:
         env, raft = self._env, self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
-        self._batcher = Batcher(env, raft, self._log_clock, self._failure, self._pressed, self._slow)
+        self._redis_clock = RedisClock(env.clock, raft)
+        self._redis_clock.observe(self.machine.redis_time)
+        self._batcher = Batcher(env, raft, self._log_clock, self._redis_clock, self._failure, self._pressed, self._slow)
         self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(
-            env, raft, lambda: self.machine, self._failure, self._log_clock.now_ms, self._report, self._slow
+            env,
+            raft,
+            lambda: self.machine,
+            self._failure,
+            self._log_clock.now_ms,
+            self._redis_time_ms,
+            self._report,
+            self._slow,
         )
         self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
@@ -736,7 +749,14 @@ class ServerNode:
         self._batcher.entry_version = max(self.machine.version, versions.OLDEST)
         raft.on_leadership = self._leadership_changed
         raft.on_applied = self._applied
+        raft.on_peer_up = raft.ask_clocks  # so a node knows the clocks of its voters before it can be elected
         raft.on_fatal = self._failed
+        raft.ask_clocks()
+
+    def _redis_time_ms(self) -> int | None:
+        if self.machine.version < versions.WITH_REDIS_LOAD:
+            return self._log_clock.now_ms()
+        return self._redis_clock.now_ms()
 
     async def _open_listeners(self) -> None:
         if self.options.client_listen and self.listener is None:

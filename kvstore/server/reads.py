@@ -88,14 +88,17 @@ class Reads:
         machine: Callable[[], Machine],
         failure: Callable[[int, KvError], codec.Failure],
         log_time_ms: Callable[[], int],
+        redis_time_ms: Callable[[], int | None],
         report: Callable[[int], model.NodeReport],
         slow: SlowRequests,
     ) -> None:
-        """`log_time_ms` returns what log time would be now. `report(actor)` returns the node's report for a client."""
+        """`log_time_ms` returns what log time would be now, and `redis_time_ms` the time for `Machine.run_commands`.
+        `report(actor)` returns the node's report for a client."""
         self._report = report
         self._slow = slow
         self._env = env
         self._log_time_ms = log_time_ms
+        self._redis_time_ms = redis_time_ms
         self._raft = raft
         self._machine = machine
         self._failure = failure
@@ -278,7 +281,7 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                result = self._machine().run_commands(request, actor, self._log_time_ms())
+                result = self._machine().run_commands(request, actor, self._redis_time_ms())
             elif type(request) is model.DescribeLease:
                 result = self._machine().read(request, self._log_time_ms())
             elif type(request) is model.Report:

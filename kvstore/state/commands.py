@@ -30,6 +30,7 @@ from kvstore.state import redis_counts
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
+from kvstore.state.redis_time import RedisTime
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import TooMuchWork, Work, pace, paced
@@ -60,20 +61,20 @@ NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys u
 class Moment(Struct, frozen=True):
     """The time at which blocks run, and what they may do.
 
-    - `now_ms`: the log time, or what it would be now.
-    - `committed_ms`: the log time of the state.
+    - `now_ms`: Redis time, or what it would be now.
+    - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
     """
 
     now_ms: int
-    committed_ms: int
+    committed: RedisTime
     seed: int
     writes: bool
 
 
-def run_writes(view: Overlay, request: RunCommands, now_ms: int) -> bytes:
+def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
     """Run the blocks of a log entry's request. Returns the encoded result."""
-    return _run_blocks(view, request, view.leases.rights, Moment(now_ms, now_ms, 0, writes=True))
+    return _run_blocks(view, request, view.leases.rights, Moment(time.now_ms, time, 0, writes=True))
 
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
@@ -158,17 +159,19 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
         return b""
     records = _Records(view)
-    now_ms, committed_ms, seed = moment.now_ms, moment.committed_ms, moment.seed or view.revision
-    if not _are_unchanged(records, root, block.watched, now_ms, committed_ms):
+    time = moment.committed
+    now_ms, committed_ms, seed = moment.now_ms, time.now_ms, moment.seed or view.revision
+    if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):
         return answers.CHANGED
     if block.at_ms:
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
-        if not _are_unchanged(records, root, block.watched, now_ms, committed_ms):
+        if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
-    shared.lives_from_ms = max(now_ms, moment.now_ms)
+    shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
+    shared.lives_from_ms = max(now_ms, moment.now_ms + (time.doubt_ms if shared.is_time_sure else 0))
     shared.rules = view.rules
     if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT:
         shared.count_keys = records.count_keys
@@ -199,11 +202,12 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: W
 
 
 def _are_unchanged(
-    records: _Records, root: bytes, watched: tuple[WatchedKey, ...], now_ms: int, committed_ms: int
+    records: _Records, root: bytes, watched: tuple[WatchedKey, ...], now_ms: int, committed_ms: int, leapt_ms: int
 ) -> bool:
     if not watched:
         return True
     shared = Shared(records, root, now_ms, committed_ms, 0, writes=False)
+    shared.leapt_ms = leapt_ms
     for one in watched:
         database = shared.database(one.database)
         if database.revision(one.key) != max(0, one.revision):

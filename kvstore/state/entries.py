@@ -63,6 +63,7 @@ class _RawBatch(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     version: int
     log_time_ms: int
     items: list[msgspec.Raw]
+    clocks: codec.ClockStamp | None = None
 
 
 _decode_raw_batch = msgspec.msgpack.Decoder(_RawBatch).decode
@@ -79,7 +80,7 @@ def _decode_in_parts(payload: bytes | memoryview) -> codec.Batch:
             items.append(_decode_item(item))
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise Refused(f"not a valid batch: {error}") from None
-    return codec.Batch(batch.version, batch.log_time_ms, tuple(items))
+    return codec.Batch(batch.version, batch.log_time_ms, tuple(items), batch.clocks)
 
 
 def _version_of(payload: bytes | memoryview) -> int | None:

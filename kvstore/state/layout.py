@@ -37,6 +37,7 @@ import msgspec
 from kvstore.protocol import packing
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import AccessKey, Record
+from kvstore.state.redis_time import RedisTime
 
 FORMAT = packing.FORMAT
 
@@ -159,6 +160,7 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     epoch: Epoch
     records_bytes: int = -1
     redis_counts: RedisCounts | None = None
+    redis_time: RedisTime | None = None
 
 
 # The events of one log entry, in order: key, revision, content, and so on. The list is flat because that is encoded

@@ -11,7 +11,7 @@ Rules:
   needs them by the state from which it is answered.
 - Each entry is one write batch of the storage. The batch also has the position: applied index, terms, revisions, log
   time. So data and position agree after a crash at any moment.
-- Log time is the greatest stamp so far. No other time is used here.
+- Log time is the greatest stamp so far. Redis commands have their own time (`redis_time.py`).
 - A result is encoded once. The same bytes answer the client and are kept in its session.
 - `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
   paused, reads and the storage have nothing of it. While a read is paused, it stays at its revision.
@@ -55,6 +55,7 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
+from kvstore.redis.answers import NEEDS_LOG
 from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
 from kvstore.state.backup_notes import BackupNotes
@@ -67,6 +68,7 @@ from kvstore.state.layout import FORMAT, M_EPOCHS, M_FORMAT, M_MEMBERS, M_POSITI
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import named_keys
+from kvstore.state.redis_time import RedisTime, advance, of_log_time
 from kvstore.state.rights import Rights, could_forge
 from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
 from kvstore.state.sizes import count_page
@@ -219,6 +221,11 @@ class Machine:
         return self._position.log_time_ms
 
     @property
+    def redis_time(self) -> RedisTime | None:
+        """None until an entry has brought the clocks of a majority. Until then, Redis commands use log time."""
+        return self._position.redis_time
+
+    @property
     def stamped_index(self) -> int:
         """The index of the last entry that had a log time. After opening, the applied index."""
         return self._stamped_index
@@ -276,6 +283,9 @@ class Machine:
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
         entry = decode_entry(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
+        redis_time = self._position.redis_time
+        if entry.clocks is not None:
+            redis_time = advance(redis_time, entry.clocks, log_time_ms)
         rules = max(entry.version, versions.OLDEST)
         view = Overlay(self._records, self._leases, self._access, self._version, rules)
         sessions = self._sessions
@@ -323,7 +333,10 @@ class Machine:
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
             elif kind is RunCommands:
-                answer = run_writes(view, request, sessions.now_ms)  # type: ignore[arg-type]
+                if entry.clocks is None and redis_time is not None:
+                    answer = SENT_BACK  # a new leader did not know the time yet
+                else:
+                    answer = run_writes(view, request, redis_time or of_log_time(log_time_ms))  # type: ignore[arg-type]
             else:
                 answer = self._administer(view, len(results), item)
             if answer is SENT_BACK:
@@ -337,7 +350,7 @@ class Machine:
             answered(answer)
         if entry.version < rules and names_actors:
             check_early_entry(index, entry, results, view, self._leases)
-        self._commit(index, term, log_time_ms, view, None)
+        self._commit(index, term, log_time_ms, redis_time, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
         self._unflushed_bytes += 2 * len(payload)  # a value is in its record, and in history when it is replaced
@@ -346,10 +359,18 @@ class Machine:
     def _apply_other(self, index: int, term: int, members: bytes | None) -> None:
         self._sessions.begin(index, self._position.log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version)
-        self._commit(index, term, self._position.log_time_ms, view, members)
+        self._commit(index, term, self._position.log_time_ms, self._position.redis_time, view, members)
         self._unflushed_requests += 1
 
-    def _commit(self, index: int, term: int, log_time_ms: int, view: Overlay, members: bytes | None) -> None:
+    def _commit(
+        self,
+        index: int,
+        term: int,
+        log_time_ms: int,
+        redis_time: RedisTime | None,
+        view: Overlay,
+        members: bytes | None,
+    ) -> None:
         """Write all changes of an entry in one batch. Only then let reads see them."""
         records, sessions = self._records, self._sessions
         batch = self._storage.batch()
@@ -379,6 +400,7 @@ class Machine:
             epochs[-1],
             records_bytes,
             redis_counts,
+            redis_time,
         )
         batch.put(M_POSITION, layout.encode(position))
         if epochs[-1].id != records.epochs[-1].id or epochs[0].id != records.epochs[0].id:
@@ -571,17 +593,19 @@ class Machine:
         except Refused as refusal:
             return txn.refused(refusal)
 
-    def run_commands(self, request: RunCommands, actor: int, log_time_ms: int) -> bytes:
-        """Return the encoded result of Redis commands that change nothing. It may be a refusal. `log_time_ms` is what
-        log time would be now. Raises `StorageFailed`."""
+    def run_commands(self, request: RunCommands, actor: int, now_ms: int | None) -> bytes:
+        """Return the encoded result of Redis commands that change nothing. It may be a refusal. `now_ms` is what
+        Redis time would be now. If it is None, all blocks are sent to the log. Raises `StorageFailed`."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
         if not rights.uses_redis:  # also for commands without keys: a gateway learns from them who may run scripts
             return _FORBIDDEN
         self._reads += 1
-        committed_ms = self._position.log_time_ms
-        moment = Moment(max(log_time_ms, committed_ms), committed_ms, self._reads, writes=False)
+        if now_ms is None:
+            return codec.encode_result(model.CommandsResult(self.revision, (NEEDS_LOG,) * len(request.blocks)))
+        committed = self._position.redis_time or of_log_time(self._position.log_time_ms)
+        moment = Moment(max(now_ms, committed.now_ms), committed, self._reads, writes=False)
         return run_reads(self._read_view(), request, rights, moment)
 
     def begin_export(self) -> Export:
@@ -697,6 +721,8 @@ class Machine:
         if not self._access.is_open:
             keys, last_number = self._access.observable(), self._access.last_number
             state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
+        if position.redis_time is not None:
+            state.update(layout.encode(position.redis_time))
         if self._access.revoked:
             state.update(layout.encode(sorted(self._access.revoked.items())))
         if self._backups != BackupNotes():

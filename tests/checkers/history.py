@@ -103,6 +103,8 @@ class History:
         self.name = name
         self.now_s = now_s
         self.entries: list[Entry] = []
+        self.wrong_times_s: list[float] = [] if root is None else root.wrong_times_s
+        """The times of log entries that wrong clocks may have stamped, in order. They may end Redis keys early."""
         self.root: History = root if root is not None else self
         self.next_event: Callable[[], int] = root.next_event if root is not None else itertools.count(1).__next__
 

@@ -1,7 +1,7 @@
 """The sequential model of a lock in Redis: a key that holds the token of its owner, and expires.
 
-A key expires by log time, which may run 1 % faster than real time, and may fall behind it. So the model knows until
-when a key surely lives. After that, it may be gone at any moment, and then it is gone for good. Each token is used
+A key expires by Redis time, which may fall behind real time. So the model knows until when a key surely lives, unless
+several clocks are wrong. After that, it may be gone at any moment, and then it is gone for good. Each token is used
 once. So if a reader sees a key again that somebody has found expired, no order explains it.
 
 | operation | result |
@@ -13,7 +13,8 @@ once. So if a reader sees a key again that somebody has found expired, no order 
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from bisect import bisect_left
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -92,6 +93,10 @@ class LockModel:
 
     initial = State(None, 0.0, 0.0)
 
+    def __init__(self, wrong_times_s: Sequence[float] = ()) -> None:
+        """`wrong_times_s`: see `History`."""
+        self._wrong_times_s = wrong_times_s
+
     def key(self, operation: Any) -> Hashable:
         lock: str = operation.lock
         return lock
@@ -116,24 +121,25 @@ class LockModel:
         if kind is Take:
             if not value:
                 return None if state.token is None else state
-            return _held(operation, state.expired())
+            return self._held(operation, state.expired())
         if value:
             return self._changed(state, operation)
         return state.expired() if state.token == operation.token else state
 
     def _attempt(self, state: State, operation: Any) -> tuple[bool, State]:
-        after = _held(operation, state.expired()) if type(operation) is Take else self._changed(state, operation)
+        after = self._held(operation, state.expired()) if type(operation) is Take else self._changed(state, operation)
         return _CANNOT if after is None else (True, after)
 
     def _changed(self, state: State, operation: Any) -> State | None:
         """Return the state after the owner has extended or released the lock, or None if it is not the owner."""
         if type(operation) is Look or state.token != operation.token:
             return None
-        return State(None, 0.0, state.since_s) if type(operation) is Release else _held(operation, state)
+        return State(None, 0.0, state.since_s) if type(operation) is Release else self._held(operation, state)
 
     def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
         return [entry for entry in unknown if type(entry.operation) is not Look]
 
-
-def _held(operation: Take | Extend, before: State) -> State:
-    return State(operation.token, operation.asked_at_s + operation.ttl_s * LIVES_SHARE, before.since_s)
+    def _held(self, operation: Take | Extend, before: State) -> State:
+        until_s = operation.asked_at_s + operation.ttl_s * LIVES_SHARE
+        wrong = bisect_left(self._wrong_times_s, operation.asked_at_s)
+        return State(operation.token, min([until_s, *self._wrong_times_s[wrong : wrong + 1]]), before.since_s)

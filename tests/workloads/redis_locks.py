@@ -84,7 +84,7 @@ class RedisLockWorkload:
                 entry.ok(self._answer(token))
 
     def check(self) -> None:
-        check(LockModel(), self.history.entries)
+        check(LockModel(self.history.wrong_times_s), self.history.entries)
 
     # --- operations ---------------------------------------------------------------------------------------------------
 

@@ -125,6 +125,21 @@ class ReadReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     index: Number
 
 
+class ClockRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=13):
+    """What does your wall clock show? The terms of this message and its reply change nothing. Since version 10."""
+
+    term: Number
+    round: Number
+
+
+class ClockReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=14):
+    """`wall_ms` counts from 1970. Its limit is in the year 10889, so that sums of such times fit into 64 bits."""
+
+    term: Number
+    round: Number
+    wall_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
+
+
 Message = Union[
     AppendEntries,
     AppendReply,
@@ -138,6 +153,8 @@ Message = Union[
     ReadAck,
     ReadRequest,
     ReadReply,
+    ClockRequest,
+    ClockReply,
 ]
 
 _encoder = msgspec.msgpack.Encoder()

@@ -45,6 +45,7 @@ class FakeMachine:
     def __init__(self) -> None:
         self.revision = self.compacted_revision = 0
         self.log_time_ms = 1  # not 0, because a leader that has applied its first entry knows the log time
+        self.redis_time = None
         self.stamped_index = 0
         self.applied_term = 1
         self.is_applying = False
@@ -200,6 +201,10 @@ class FakeRaft:
         self.is_leader = self.accepting = False
         self.leader = to
         self.on_leadership(False)
+
+    def ask_clocks(self) -> None: ...
+
+    def real_time(self) -> None: ...
 
     def read_index(self, done: Callable[[KvError | None], None]) -> None:
         self.barriers.append(done)

@@ -13,6 +13,7 @@ from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.log_clock import LogClock
 from kvstore.server.maintenance import Maintenance
+from kvstore.server.redis_clock import RedisClock
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.state.access import Access
 from tests.kvstore.server.fakes import (
@@ -44,7 +45,8 @@ class Setup:
         self.log_clock.begin()
         self.pressure: list[bool] = []
         slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
-        self.batcher = Batcher(self.env, self.raft, self.log_clock, failure, self.pressure.append, slow)
+        redis_clock = RedisClock(self.world, self.raft)
+        self.batcher = Batcher(self.env, self.raft, self.log_clock, redis_clock, failure, self.pressure.append, slow)
         self.raft.on_leadership = self.batcher.leadership_changed
         self.raft.on_applied = lambda: self.log_clock.observe(
             self.raft.machine.log_time_ms, self.raft.machine.stamped_index

@@ -500,7 +500,7 @@ class ReadSetup:
         self.raft = FakeRaft()
         self.answers = Answers()
         self.env: Environment = virtual_environment(self.world)
-        self.reads = Reads(self.env, self.raft, lambda: self.raft.machine, self._failure, lambda: 0, Mock(), Mock())  # type: ignore[arg-type]
+        self.reads = Reads(self.env, self.raft, lambda: self.raft.machine, self._failure, int, int, Mock(), Mock())  # type: ignore[arg-type]
         self.raft.on_applied = self.reads.applied
 
     @staticmethod

@@ -496,6 +496,7 @@ class Watch:
         if not self.ledger.has_applied(self.name, index, result) and is_store and kind == _DATA:
             self.checks.answers.applied(index, payload, result)
             self.ledger.stamped(self.name, index, machine.log_time_ms, self.checks.world.time.now_s)
+            self.checks.redis_time.applied(self.name, index, bytes(payload), machine.redis_time)
         if self.checks.is_digest_due(index):
             self.digest(machine, index)
 
@@ -520,6 +521,8 @@ class Watch:
                 self._judge(self.answered, entry, result, error)
                 done(result, error)
 
+            if entry[0] == _DATA:
+                self.checks.redis_time.proposed(entry[1:], len(raft._members.voters))
             propose(entry, answered)
 
         def reading(done: Callable[[KvError | None], None]) -> None:

@@ -26,6 +26,7 @@ from tests.simulation.checks.conduct import Conduct
 from tests.simulation.checks.disk_log import DurableLog
 from tests.simulation.checks.ledger import Broken, Ledger, describe_members, shortened, text
 from tests.simulation.checks.process import Watch
+from tests.simulation.checks.redis_time import RedisTimeCheck
 from tests.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:
@@ -65,6 +66,10 @@ RULES = {
     ),
     "exactly once": "a request of a session executes once; when it is sent again, it gets the same answer",
     "log time": "log time never goes back, and runs at most 1 % ahead of real time, whatever the clocks say",
+    "redis time": (
+        "Redis time never goes back; with at most one wrong clock, it is not ahead of real time, and not further "
+        "behind than it admits"
+    ),
     "answers": "a request gets the result of its own entry; a request that was refused for good is never executed",
     "linearizable reads": "a read sees everything that was acknowledged before it began",
     "configuration": (
@@ -95,6 +100,7 @@ class Checks:
         self.world = world
         self.ledger = Ledger(world.counts)
         self.answers = Answers()
+        self.redis_time = RedisTimeCheck(world)
         self.watches: dict[str, Watch] = {}  # by machine name; also those of processes that are gone
         self._disks: dict[str, DurableLog] = {}  # by node id
         self._newest: dict[str, str] = {}  # name -> node id of the newest node with that name

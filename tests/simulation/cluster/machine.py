@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 from collections.abc import Callable, Coroutine
 from functools import partial
 from random import Random
@@ -54,7 +55,8 @@ class MachineClock:
         self._machine = machine
         self._time = machine.world.time
         self._rate = rate
-        self.jump_ms = 0
+        self._jump_ms = 0
+        self._wrong_until_s = -math.inf
         self._stall_readings = 0
         self._stall_share = self._stall_s = 0.0
         self._has_stalled = False
@@ -79,8 +81,23 @@ class MachineClock:
             now_s = machine.ready_at_s
         return (now_s + machine.thread_lag_s) * self._rate
 
+    @property
+    def jump_ms(self) -> int:
+        """How far the wall clock is ahead."""
+        return self._jump_ms
+
+    @jump_ms.setter
+    def jump_ms(self, jump_ms: int) -> None:
+        if jump_ms or self._jump_ms:
+            self._wrong_until_s = math.inf if jump_ms else self._time.now_s
+        self._jump_ms = jump_ms
+
+    def was_wrong(self, within_s: float) -> bool:
+        """Return whether the wall clock was wrong in the last seconds."""
+        return self._wrong_until_s > self._time.now_s - within_s
+
     def wall_ms(self) -> int:
-        return self._time.wall_ms() + self.jump_ms
+        return self._time.wall_ms() + self._jump_ms
 
     def processor_wait_s(self) -> float:
         return 0.0

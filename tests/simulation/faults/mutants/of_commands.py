@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.gateway.watches import Watches
+from kvstore.raft.clocks import Clocks
 from kvstore.redis import copies
 from kvstore.redis.database import Database
 from kvstore.state import commands
@@ -64,3 +65,15 @@ def ids_of_members_are_used_twice(patches: Patches) -> None:
 def waiting_clients_miss_a_change(patches: Patches) -> None:
     """A client that waits for a key only hears of changes after its watch stands, not of those since its last look."""
     patches.rewrite(Watches, "add", ("self._watch(key, watched, revision + 1,", "self._watch(key, watched, 0,"))
+
+
+@mutant("X18j")
+def one_clock_sets_redis_time(patches: Patches) -> None:
+    """Redis time leaps to the latest clock that has answered, and not to the one that a majority confirms."""
+    patches.rewrite(Clocks, "answered", ("for vote in votes)[-majority]", "for vote in votes)[-1]"))
+
+
+@mutant("X18k")
+def one_clock_makes_redis_time_sure(patches: Patches) -> None:
+    """A leader whose clock is behind takes that clock for the real time."""
+    patches.rewrite(Clocks, "bounds", ("if high_ms - EQUAL_MS <= wall_ms <=", "if wall_ms <="))
