@@ -1,4 +1,4 @@
-# Three nodes with backup and console, the shop, a payment provider that moves no money, and a proxy, on one machine:
+# Three nodes with backup, console and Redis gateway, the shop, a payment provider that moves no money, and a proxy:
 #
 #     docker compose --file deploy/container/compose.yaml up --build --detach
 #     curl --insecure https://orders.localhost:8443/v1/products
@@ -61,16 +61,19 @@ services:
         for node in n1 n2 n3; do
           test -e /certs/$$node.pem || kvstore certs node $$node --address $$node --certs /certs
         done
-        for name in admin backup users orders worker pages; do
+        for name in admin backup redis users orders worker pages; do
           test -e /certs/$$name.pem || kvstore certs client $$name --certs /certs
         done
         test -e /certs/proxy.pem || kvstore certs server proxy --certs /certs \
           --address localhost --address users.localhost --address orders.localhost
         test -e /certs/console.pem || kvstore certs server console --certs /certs --address localhost
-        for name in n1 n2 n3 admin backup console users orders worker pages proxy; do
+        test -e /certs/redis-server.pem || kvstore certs server redis-server --certs /certs \
+          --address localhost --address redis
+        for name in n1 n2 n3 admin backup console redis users orders worker pages proxy; do
           mkdir -p /certs/for/$$name
           cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
         done
+        cp -p /certs/redis-server.pem /certs/redis-server.key /certs/for/redis
         secret() {
           file=/certs/$$1 && shift
           test -s $$file || (umask 077 && python -c 'import secrets; print(secrets.token_hex(32))' > $$file)
@@ -99,6 +102,7 @@ services:
       - -c
       - |
         kvstore access add admin --admin --certificate
+        kvstore access add redis --read-write redis/ --certificate
         exec python -m services access
 
   n1:
@@ -142,6 +146,20 @@ services:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/console}}
     ports: ["127.0.0.1:7400:7400"]
     command: kvstore console --listen 0.0.0.0:7400 --certificate /certs/console.pem
+  # For Redis programs: rediss://NAME:SECRET@localhost:6380, or @redis:6379 from a container. Each needs an access key.
+  redis:
+    <<: *service
+    environment:
+      KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/redis.pem&cluster_file=/data/cluster-id
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/redis}}
+      - redis:/data
+    ports: ["127.0.0.1:6380:6379"]
+    command: kvstore redis --listen 0.0.0.0:6379 --certificate /certs/redis-server.pem --auth --http-listen 127.0.0.1:7442
+    healthcheck:
+      test: [CMD, curl, --fail, --silent, "http://127.0.0.1:7442/readyz"]
+      interval: 10s
+      start_period: 30s
 
   users:
     <<: *service
@@ -260,6 +278,7 @@ volumes:
   n2:
   n3:
   backup:
+  redis:
   users:
   orders:
   worker:

@@ -39,6 +39,7 @@ services:
       - -c
       - |
         kvstore access add admin --admin --certificate
+        kvstore access add redis --read-write redis/ --certificate
         exec python -m services access --service orders
   users-access:
     <<: *after-certs

@@ -40,6 +40,7 @@ from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 )
 @click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
 @click.option("--auth", "needs_auth", is_flag=True, help="Clients on this machine also need an access key.")
+@click.option("--http-listen", metavar="HOST:PORT", help="Answer the probes /livez and /readyz here, without TLS.")
 @click.pass_context
 def redis(
     context: click.Context,
@@ -48,6 +49,7 @@ def redis(
     certificate: str | None,
     key: str | None,
     needs_auth: bool,
+    http_listen: str | None,
 ) -> None:
     """Serve Redis's protocol. Everything is kept in the cluster.
 
@@ -65,6 +67,8 @@ def redis(
     try:
         cluster = parse_cluster(endpoints)
         host, _ = split_address(listen, port_min=0)
+        if http_listen is not None:
+            split_address(http_listen)
         gateway = Gateway(connect_to(cluster), cluster.credentials, needs_auth=needs_auth)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
@@ -83,10 +87,15 @@ def redis(
     with suppress(ModuleNotFoundError):  # uvloop does not exist for every system
         make_loop = import_module("uvloop").new_event_loop
     with asyncio.Runner(loop_factory=make_loop) as runner:
-        runner.run(_serve(gateway, listen, encrypt))
+        runner.run(_serve(gateway, listen, http_listen, encrypt))
 
 
-async def _serve(gateway: Gateway, listen: str, encrypt: Callable[..., Callable[[], asyncio.Protocol]] | None) -> None:
+async def _serve(
+    gateway: Gateway,
+    listen: str,
+    http_listen: str | None,
+    encrypt: Callable[..., Callable[[], asyncio.Protocol]] | None,
+) -> None:
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -95,8 +104,13 @@ async def _serve(gateway: Gateway, listen: str, encrypt: Callable[..., Callable[
         await gateway.start(listen, encrypt)
     except OSError as error:
         raise cannot_listen(listen, error) from None
-    say(f"Redis clients can connect to {gateway.address}")
     try:
+        if http_listen is not None:
+            try:
+                await gateway.serve_probes(http_listen)
+            except OSError as error:
+                raise cannot_listen(http_listen, error) from None
+        say(f"Redis clients can connect to {gateway.address}")
         await ended.wait()
     finally:
         await gateway.stop()

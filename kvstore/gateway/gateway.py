@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from kvstore.client.url import Cluster, Credentials
 from kvstore.gateway.backend import LOG_IN_S, Backend, Connect
 from kvstore.gateway.commands import blocking, client, functions, information, pubsub, scanning, scripts, transactions  # noqa: F401
 from kvstore.gateway.connection import Connection, Connections
+from kvstore.gateway.probes import Probes
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import NO_REVISION, TIMEOUT_S, Store
 from kvstore.protocol.addresses import split_address
@@ -34,6 +36,8 @@ from kvstore.system.sockets import keep_alive
 _CLEAN_UP_S = 1.0
 # How long a connection may stay open after its access key has ended. The cluster gives it nothing meanwhile.
 _CHECK_KEYS_S = 1.0
+# A gateway is ready for this long after an answer of its cluster. An election must not take all gateways out of use.
+_READY_S = 15.0
 
 _log = logging.getLogger("kvstore")
 
@@ -64,6 +68,9 @@ class Gateway:
         self.backend = Backend(connect, own, sandboxes or Sandboxes(), lambda: self.connections.stores())
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
         self._server: asyncio.Server | None = None
+        self._probe_server: asyncio.Server | None = None
+        self._answered_at = -math.inf
+        self._probes = Probes(lambda: self.backend.now() - self._answered_at < _READY_S)
 
     @property
     def address(self) -> str:
@@ -86,10 +93,19 @@ class Gateway:
         self.backend.begin(self._clean_up())
         self.backend.begin(self._check_keys())
 
+    async def serve_probes(self, address: str) -> int:
+        """Answer `/livez` and `/readyz` at `address`, and return the port. Raises `OSError` and `ValueError`."""
+        host, port = split_address(address, port_min=0)
+        self._probe_server = await asyncio.get_running_loop().create_server(self._probes.accept, host, port)
+        return int(self._probe_server.sockets[0].getsockname()[1])
+
     async def stop(self) -> None:
         """Close all connections. Commands on their way may still take effect."""
-        if self._server is not None:
-            self._server.close()
+        for server in (self._server, self._probe_server):
+            if server is not None:
+                server.close()
+        for transport in tuple(self._probes.open):
+            transport.abort()
         for connection in tuple(self.connections.by_id.values()):
             connection.close()
         await self.backend.close()
@@ -137,6 +153,7 @@ class Gateway:
         reply, revision = await self.backend.own.ask(Block(0, 3, ((command,),)), writes=writes, until=until)
         if revision == NO_REVISION or reply[:1] != b":":
             raise ValueError(reply.decode(errors="replace").strip())
+        self._answered_at = self.backend.now()
         return reply
 
 

@@ -7,6 +7,8 @@ again and again, and each program runs until it has seen that. It must go on as 
 
 The names with `-load` are job queues under load, each on a cluster of its own with three gateways (`load/`). No job may
 be lost, fail, or run twice. `bullmq-speed` compares BullMQ's time with that on a Redis server, without kills.
+
+`monitoring` checks what `redis_exporter` and `redis-cli --stat` show (`monitoring.py`).
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from tests.redis_suites.flows import FLOWS
 from tests.redis_suites.killed_cluster import Kills, killed_cluster
 from tests.redis_suites.load.queues import QUEUES
 from tests.redis_suites.load.runs import Show, beside_redis, under_load
+from tests.redis_suites.monitoring import watched_by_tools
 from tests.redis_suites.packages import Missing, python_with_libraries
 
 # Each has a database of its own, which is empty when it begins. More would leave too little of a small machine for the
@@ -42,7 +45,7 @@ _LINES_SHOWN = 60
 # How many kills a program sees.
 _KILLS = {"books": 5}
 _SPEED = "bullmq-speed"
-_NAMES = (*FLOWS, *QUEUES, _SPEED)
+_NAMES = (*FLOWS, "monitoring", *QUEUES, _SPEED)
 
 
 class Result(Struct, frozen=True):
@@ -94,8 +97,10 @@ async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[
 
 
 async def run_load(name: str, options: argparse.Namespace, show: Show) -> Result:
-    """Run a job queue under load, or compare its speed."""
+    """Run a job queue under load, compare its speed, or check the tools for monitoring."""
     try:
+        if name == "monitoring":
+            return Result(name, *await watched_by_tools())
         if name == _SPEED:
             return Result(name, *await beside_redis(options.jobs, options.rounds, show))
         return Result(name, *await under_load(QUEUES[name], options.jobs, options.kill_every, show))

@@ -299,6 +299,37 @@ def test_the_store_alone_has_a_backup_and_a_console_and_nothing_of_the_shop() ->
     assert "orders" not in json.dumps(built)
 
 
+def test_the_gateways_have_tls_an_access_key_and_probes_that_fit_their_ports() -> None:
+    deployment, _ = yaml.safe_load_all((DEPLOY / "kubernetes/redis/redis.yaml").read_text())
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+    compose = yaml.safe_load(COMPOSE.read_text())["services"]
+    in_pod, in_compose = " ".join(container["command"]), compose["redis"]["command"]
+    for command in (in_pod, in_compose):
+        assert "--certificate /certs/redis-server.pem --auth" in command
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    assert f"--listen 0.0.0.0:{ports['redis']} " in in_pod
+    for probe, path in (("livenessProbe", "/livez"), ("readinessProbe", "/readyz")):
+        assert container[probe]["httpGet"]["path"] == path
+        assert in_pod.endswith(f"--http-listen 0.0.0.0:{ports[container[probe]['httpGet']['port']]}")
+    assert compose["redis"]["healthcheck"]["test"][-1] == f"http://{in_compose.split()[-1]}/readyz"
+    for path in (COMPOSE, COMPOSE.with_name("two-clusters.yaml"), PAGE):
+        assert "kvstore access add redis --read-write redis/ --certificate" in path.read_text()
+
+
+def test_the_gateways_reach_the_store_and_only_their_clients_reach_them() -> None:
+    built = documents_of(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes" / "redis")
+    assert {
+        one["spec"]["podSelector"]["matchLabels"]["app"]: one["spec"]["ingress"]
+        for one in built
+        if one["kind"] == "NetworkPolicy"
+    } == {
+        "redis": [{"from": [{"podSelector": {"matchLabels": {"redis-client": "true"}}}], "ports": [{"port": "redis"}]}],
+        "kvstore": [{"from": [{"podSelector": {"matchLabels": {"app": "redis"}}}], "ports": [{"port": "clients"}]}],
+    }
+    (pod,) = (one["spec"]["template"]["spec"] for one in built if one["kind"] == "Deployment")
+    assert pod["securityContext"]["runAsNonRoot"]
+
+
 async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:
     """nginx also plays the services: each answers with its name."""
     nginx = tool("nginx", "nginx")

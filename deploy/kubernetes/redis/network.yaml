@@ -1,0 +1,40 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: redis
+spec:
+  selector: {app: redis}
+  # The cursor of a SCAN belongs to its gateway. So all connections of a program go to the same one.
+  sessionAffinity: ClientIP
+  ports:
+    - {name: redis, port: 6379, targetPort: redis}
+---
+# Pods with the label `redis-client: "true"` reach the gateways.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: redis
+spec:
+  podSelector:
+    matchLabels: {app: redis}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {redis-client: "true"}
+      ports: [{port: redis}]
+---
+# The gateways reach the store. This adds to the policy in ../store.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvstore-for-redis
+spec:
+  podSelector:
+    matchLabels: {app: kvstore}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: redis}
+      ports: [{port: clients}]
