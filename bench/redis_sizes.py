@@ -32,7 +32,7 @@ RANK_RATIO_MAX = 5.0
 """The time for a rank in 100,000 members, divided by that in 1,000. That is promised."""
 _PUSHERS = 4
 _POP = "return redis.call('LPOP', KEYS[1])"
-# No window of one second empties a list of this length, so each run of the script writes.
+# The script pops fewer in a second. So the list is never empty, and each run writes.
 _JOBS_PER_S = 5_000
 _RANKS = 100
 # Keys or members that one request prepares.
@@ -134,7 +134,8 @@ class Checks:
                 pipeline.xadd("events", {"number": number})
             pipeline.execute()
         _, ms = _timed(lambda: self.client.xadd("events", {"number": 30_000}, maxlen=1_000, approximate=False))
-        left = [int(fields[b"number"]) for _, fields in self.client.execute_command("XRANGE", "events", "-", "+")]
+        entries: Any = self.client.xrange("events")
+        left = [int(fields[b"number"]) for _, fields in entries]
         _expect("the rest", left, list(range(29_001, 30_001)))
         return f"XADD MAXLEN 1000 on 30,000 entries: {ms:,.0f} ms"
 
