@@ -34,6 +34,8 @@ from kvstore.system.sockets import keep_alive
 
 # How long a key may stay after it has expired. It is hidden in any case.
 _CLEAN_UP_S = 1.0
+# While a step of the sweep finds much to delete, the next follows at once. After some, expired keys get their turn.
+_SWEEPS_MAX, _SWEPT_FEW = 8, 1000
 # How long a connection may stay open after its access key has ended. The cluster gives it nothing meanwhile.
 _CHECK_KEYS_S = 1.0
 # A gateway is ready for this long after an answer of its cluster. An election must not take all gateways out of use.
@@ -139,14 +141,19 @@ class Gateway:
             await asyncio.sleep(_CLEAN_UP_S * (0.5 + self.backend.chance.random()))
 
     async def delete_expired(self) -> int:
-        """Delete some of what has expired, and of the members of deleted keys. Returns 0 if there was nothing to do.
+        """Delete some of what has expired, and of the members of no key. Returns 0 if there was nothing to do.
 
         Raises `KvError` or `ValueError` if the store cannot do it now.
         """
         if int((await self._ask(b"_NEXT_CHORE", writes=False))[1:]):
             return 0
         done = int((await self._ask(b"_EXPIRE", writes=True))[1:])
-        return done + int((await self._ask(b"_SWEEP", writes=True))[1:])
+        for _ in range(_SWEEPS_MAX):
+            swept = int((await self._ask(b"_SWEEP", writes=True))[1:])
+            done += swept
+            if swept < _SWEPT_FEW:
+                break
+        return done
 
     async def _ask(self, command: bytes, *, writes: bool) -> bytes:
         until = asyncio.get_running_loop().time() + TIMEOUT_S

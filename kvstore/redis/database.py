@@ -21,6 +21,7 @@ from kvstore.protocol import versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.counts import Allowance
+from kvstore.redis.cuts import GARBAGE
 from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
 from kvstore.redis.view import TimeNotCommitted, View
@@ -48,7 +49,7 @@ _MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
 """The keys of all records of a gateway begin with this."""
 # Records below the root that belong to no database.
-EXPIRY, GARBAGE, MESSAGES, SETTINGS = b"*expiry/", b"*garbage/", b"*messages", b"*settings"
+EXPIRY, MESSAGES, SETTINGS = b"*expiry/", b"*messages", b"*settings"
 SCORES_END = b"t"
 """Half of the names of a sorted set come before this one (`scores.py`). They have an index of counts."""
 

@@ -23,12 +23,16 @@ import struct
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
+from kvstore.protocol import versions
 from kvstore.redis.database import Database, Key, Kind
+from kvstore.redis.table import ALWAYS_FEW
 
 # There is room for 2^47 pushes at each end, and for 16 insertions at one place before others have to move.
 STEP = 1 << 16
 _EMPTY = ((1 << 63) + STEP, 1 << 63, False)
 _INFO = struct.Struct(">QQ?")
+# All names are between these.
+_BEFORE_ALL, _AFTER_ALL = b"$", b"\xfe"
 
 
 def _ends(key: Key) -> tuple[int, int, bool]:
@@ -91,21 +95,25 @@ def pop(key: Key, *, is_left: bool) -> bytes:
 def keep(db: Database, key: Key, start: int, stop: int) -> None:
     """Remove all elements whose index is not in `[start, stop)`. Do not use `key` after this."""
     table = key.table
-    count = table.count
+    count, may_cut = table.count, db.shared.rules >= versions.WITH_REDIS_LOAD
     if start >= stop:
         db.remove(key)
         db.notify("g", "del", key.name)
-    elif not table.is_small and stop - start < count // 2:
-        # If the rest becomes a new list, fewer records change. A very long list could not be cut otherwise, because one
-        # request may replace only 25,000 records.
+    elif not table.is_small and stop - start < count // 2 and (stop - start <= ALWAYS_FEW or not may_cut):
+        # If the rest becomes a new list, fewer records change, and its table is small again.
         kept = [element for _, element in members(key, start, stop)]
         new = db.replace(key.name, Kind.LIST)
         new.expire_at(key.deadline_ms)
         push(new, kept, is_left=False)
     else:
         (first,), (last,) = names(key, start, start + 1), names(key, stop - 1, stop)
-        for name in names(key, 0, start) + names(key, stop, count):
-            table.delete(name)
+        if not may_cut or start + count - stop <= ALWAYS_FEW:  # this needs no search
+            for name in names(key, 0, start) + names(key, stop, count):
+                table.delete(name)
+        else:
+            old_first, old_last, _ = _ends(key)
+            table.remove(_name(old_first), first, start, (_BEFORE_ALL, first))
+            table.remove(last + b"\0", _name(old_last + 1), count - stop, (last + b"\0", _AFTER_ALL))
         key.set_info(_INFO.pack(_position(first), _position(last), _ends(key)[2]))
 
 

@@ -1,19 +1,33 @@
-"""Deletes what has expired, and the members of keys that were deleted. The gateway sends these commands regularly.
+"""Deletes what has expired, and members that belong to no key. The gateway sends these commands regularly.
 
 A key that has expired is hidden from that moment. It is deleted by the next command that uses it, or here.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
+
+from msgspec.structs import replace
+
+from kvstore.protocol import versions
 from kvstore.protocol.model import prefix_end
-from kvstore.redis.database import EXPIRY, GARBAGE, Database
+from kvstore.redis.cuts import GARBAGE, Garbage, Linked, decode_garbage, encode_garbage
+from kvstore.redis.database import EXPIRY, Database
 from kvstore.redis.registry import NO_KEYS, Args, command
 from kvstore.redis.reply import Reply
-from kvstore.redis.table import members_of
+from kvstore.redis.scores import stale_of
+from kvstore.redis.stream_groups import orphan_of
+from kvstore.redis.table import member_of, members_of, place_of
+from kvstore.redis.view import View
 
 # Keys and members that one command deletes. It takes some milliseconds.
 _EXPIRED_MAX = 500
 _SWEPT_MAX = 2_000
+# The sweep does that much for each of the first ranges that wait. So it gets faster if it falls behind, until it
+# deletes about as much as a whole log entry can write.
+_RANGES_MAX, _ALL_SWEPT_MAX, _ALL_SWEPT_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
+_ID_BYTES = 12
 
 
 @command("_NEXT_CHORE", 1, NO_KEYS)
@@ -49,7 +63,49 @@ def expire(db: Database, args: Args) -> Reply:
 
 @command("_SWEEP", 1, NO_KEYS, writes=True)
 def sweep(db: Database, args: Args) -> Reply:
-    """Delete members that belong to no key any more. Returns how many."""
+    """Delete members that belong to no key any more. Returns how many records that were, or 0 if nothing waits."""
+    shared, view = db.shared, db.shared.view
+    if shared.rules < versions.WITH_REDIS_LOAD:
+        return _sweep_one_table(db)
+    notes = shared.root + GARBAGE
+    # All is read first, because a scan has to look through what the request has written.
+    changes: dict[bytes, bytes | None] = {}
+    size_bytes = 0
+    for note, value in islice(view.scan(notes, prefix_end(notes)), _RANGES_MAX):
+        garbage = decode_garbage(value) if value else Garbage()
+        table = members_of(shared.root, note[len(notes) :][:_ID_BYTES])
+        prefix = table + garbage.tag
+        records = view.scan(prefix + garbage.start, prefix + garbage.end if garbage.end else prefix_end(prefix))
+        found, _ = shared.portion(records, _SWEPT_MAX, lambda one: len(one[0]) + len(one[1]))
+        for key, member in found:
+            size_bytes += len(key) + len(member)
+            changes[key] = None
+            if garbage.linked:
+                changes.update(_linked(view, table, garbage, member_of(key[len(prefix) :], member)[0]))
+        # The next step begins at a record. So it does not have to skip the deleted ones, and `cuts.py` relies on it.
+        following = next(records, None)
+        changes[note] = following and encode_garbage(replace(garbage, start=following[0][len(prefix) :]))
+        if len(changes) >= _ALL_SWEPT_MAX or size_bytes >= _ALL_SWEPT_BYTES_MAX:
+            break
+    for key, new in changes.items():
+        if new is None:
+            view.delete(key)
+        else:
+            view.put(key, new)
+    return len(changes)
+
+
+def _linked(view: View, table: bytes, garbage: Garbage, name: bytes) -> Iterator[tuple[bytes, None]]:
+    """Yield the key of the record that goes with a removed member, unless it was written again since."""
+    end, is_stale = stale_of(name, garbage.tag) if garbage.linked == Linked.MEMBER else orphan_of(name)
+    place = place_of(garbage.links + end)
+    key = table + garbage.links_tag + place
+    if (value := view.get(key)) is not None and is_stale(member_of(place, value)[1]):
+        yield key, None
+
+
+def _sweep_one_table(db: Database) -> int:
+    """Do what entries before version 10 do. They know only whole tables, and always begin at the first name."""
     view, root = db.shared.view, db.shared.root
     for garbage, _ in view.scan(root + GARBAGE, prefix_end(root + GARBAGE)):
         members = members_of(root, garbage[len(root + GARBAGE) :])

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from kvstore.protocol.model import DATABASES
+from kvstore.redis import scores, stream_groups
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
 from kvstore.redis.errors import CommandError, no_such_key, syntax_error
 from kvstore.redis.numbers import integer
@@ -199,8 +200,12 @@ def copy(db: Database, args: Args) -> Reply:
     made = target.replace(args[1], key.kind)
     if key.kind == Kind.STRING:
         made.set_value(key.value)
+    elif key.kind == Kind.SORTED_SET and key.table.was_cut:
+        for member, packed in scores.scan(key):
+            scores.put(made, member, packed)
     else:
-        for name, value in key.table.items():
+        is_cut_stream = key.kind == Kind.STREAM and key.table.was_cut
+        for name, value in stream_groups.members(db, key) if is_cut_stream else key.table.items():
             made.table.put(name, value)
     made.set_info(key.info)
     made.expire_at(key.deadline_ms)

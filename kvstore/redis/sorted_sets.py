@@ -18,17 +18,26 @@ from kvstore.redis.scans import cut, page
 from kvstore.redis.scores import (
     MEMBER,
     SCORE,
+    SCORE_BYTES,
     Scored,
+    by_name,
     by_score,
+    choose,
     count,
     count_between,
+    in_any_order,
+    is_stale,
+    may_cut,
+    name_at,
     pack,
+    packed_of,
     pop,
     put,
     rank_of,
     ranked,
     read_score,
     remove,
+    remove_between,
     remove_run,
     scan,
     score_of,
@@ -36,7 +45,7 @@ from kvstore.redis.scores import (
     store,
     unpack,
 )
-from kvstore.redis.table import PASSED_PER_US
+from kvstore.redis.table import ALWAYS_FEW, PASSED_PER_US
 from kvstore.redis.times import last_timeout, timeout
 from kvstore.work import paced
 
@@ -67,7 +76,7 @@ def zadd(db: Database, args: Args) -> Reply:
     key = db.make(args[0], Kind.SORTED_SET)
     added = changed = 0
     for member, new in zip(members, packed, strict=True):
-        old = key.table.get(MEMBER + member)
+        old = packed_of(key, member)
         if new != old and not _is_refused(options, old, new):
             put(key, member, new, old)
             added += old is None
@@ -92,7 +101,7 @@ def zincrby(db: Database, args: Args) -> Reply:
 def _increase(db: Database, name: bytes, member: bytes, increment: float, options: Set[bytes]) -> float | None:
     """Add to the score of a member, and return the sum. Returns None if the options do not allow it."""
     key = db.make(name, Kind.SORTED_SET)
-    old = key.table.get(MEMBER + member)
+    old = packed_of(key, member)
     if (b"XX" if old is None else b"NX") in options:
         return None
     score = increment if old is None else unpack(old) + increment
@@ -139,6 +148,8 @@ def zcard(db: Database, args: Args) -> Reply:
 def zrandmember(db: Database, args: Args) -> Reply:
     if len(args) == 1:
         key = db.find(args[0], Kind.SORTED_SET)
+        if key is not None and key.table.was_cut:
+            return choose(key, -1, db.shared.random)[0][0]
         return None if key is None else key.table.choose(db.shared.random(), MEMBER)[0][len(MEMBER) :]
     wanted, with_scores = random_count(args[1]), len(args) > 2
     if len(args) > 3 or (with_scores and args[2].upper() != b"WITHSCORES"):
@@ -146,11 +157,11 @@ def zrandmember(db: Database, args: Args) -> Reply:
     if with_scores and abs(wanted) > INT64_MAX // 2:
         raise CommandError("ERR value is out of range")
     key = db.find(args[0], Kind.SORTED_SET)
-    found = [] if key is None else key.table.choose_many(wanted, db.shared.random, MEMBER)
+    found = [] if key is None else choose(key, wanted, db.shared.random)
     chosen = db.shared.view.work.each(found, 2)
     if with_scores:
-        return Pairs([(name[len(MEMBER) :], unpack(packed)) for name, packed in chosen])
-    return [name[len(MEMBER) :] for name, _ in chosen]
+        return Pairs([(member, unpack(packed)) for member, packed in chosen])
+    return [member for member, _ in chosen]
 
 
 @command("ZSCAN", -3)
@@ -170,7 +181,8 @@ def zscan(db: Database, args: Args) -> Reply:
         members = key.table.scan(max(wanted.start, MEMBER))
         page_of = dict(islice(members, wanted.count + 1))
         names, cursor = cut(page_of, wanted.count)
-        found = {name[len(MEMBER) :]: page_of[name] for name in names}
+        values = ((name[len(MEMBER) :], page_of[name]) for name in names)
+        found = {member: value[:SCORE_BYTES] for member, value in values if not is_stale(key, member, value)}
     fitting = [member for member in found if wanted.fits(member)]
     return [cursor, [part for member in fitting for part in (member, write_real(unpack(found[member])))]]
 
@@ -227,10 +239,6 @@ _ALL_SCORES = _score_ends(b"-inf", b"inf")
 _ALL_MEMBERS = _member_ends(b"-", b"+")
 
 
-def _scan_members(key: Key, ends: _Ends, *, reverse: bool = False) -> Iterator[Scored]:
-    return ((name[len(MEMBER) :], packed) for name, packed in key.table.scan(*ends, reverse))
-
-
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
@@ -282,7 +290,7 @@ def _member_page(key: Key, ends: _Ends, skipped: int, limit: int, *, reverse: bo
     """Do the same for a range of members."""
     if key.table.is_far(skipped) and (scored := by_score(key, *ends)):
         return _score_page(key, scored, skipped, limit, reverse=reverse)
-    return _cut(_scan_members(key, ends, reverse=reverse), skipped, limit)
+    return _cut(by_name(key, *ends, reverse=reverse), skipped, limit)
 
 
 def _cut(found: Iterator[Scored], skipped: int, limit: int) -> Iterable[Scored]:
@@ -354,12 +362,14 @@ def zlexcount(db: Database, args: Args) -> Reply:
     if key is None or ends == _ALL_MEMBERS:
         return count(key)
     scored = by_score(key, *ends) if key.table.has_counts else None
-    return count_between(key, *scored) if scored else key.table.count_between(*ends)
+    if scored:
+        return count_between(key, *scored)
+    return sum(1 for _ in by_name(key, *ends)) if key.table.was_cut else key.table.count_between(*ends)
 
 
 def _rank(db: Database, args: Args, *, reverse: bool) -> int | None:
     key = db.find(args[0], Kind.SORTED_SET)
-    packed = None if key is None else key.table.get(MEMBER + args[1])
+    packed = None if key is None else packed_of(key, args[1])
     if key is None or packed is None:
         return None
     name = SCORE + packed + args[1]
@@ -386,6 +396,8 @@ def zremrangebyrank(db: Database, args: Args) -> Reply:
     start, stop = (0, 0) if key is None else span(key, first, last)
     if key is None or start >= stop:
         return 0
+    if stop - start > ALWAYS_FEW and may_cut(db, key):
+        return remove_between(db, key, name_at(key, start), name_at(key, stop), "zremrangebyrank")
     if not start or stop == count(key):
         return len(pop(db, key, stop - start, "zremrangebyrank", is_highest=start > 0))
     remove_run(db, key, list(ranked(key, start, stop)), "zremrangebyrank")
@@ -396,6 +408,8 @@ def zremrangebyrank(db: Database, args: Args) -> Reply:
 def zremrangebyscore(db: Database, args: Args) -> Reply:
     ends = _score_ends(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
+    if key is not None and may_cut(db, key):
+        return remove_between(db, key, *ends, "zremrangebyscore")
     run = [] if key is None else list(scan(key, *ends))
     if key is not None and run:
         remove_run(db, key, run, "zremrangebyscore")
@@ -406,7 +420,9 @@ def zremrangebyscore(db: Database, args: Args) -> Reply:
 def zremrangebylex(db: Database, args: Args) -> Reply:
     ends = _member_ends(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    found = [] if key is None else list(_scan_members(key, ends))
+    if key is not None and may_cut(db, key) and (scored := by_score(key, *ends)):
+        return remove_between(db, key, *scored, "zremrangebylex")
+    found = [] if key is None else list(by_name(key, *ends))
     if key is not None and found:
         db.notify("z", "zremrangebylex", args[0])
         for member, _ in found:
@@ -523,8 +539,8 @@ class _Source:
             for member, _ in self._key.table.items():
                 yield member, self.weight
         else:
-            for name, packed in self._key.table.scan(MEMBER):
-                yield name[len(MEMBER) :], _or_zero(self.weight * unpack(packed))
+            for member, packed in in_any_order(self._key):
+                yield member, _or_zero(self.weight * unpack(packed))
 
     def get(self, member: bytes) -> float | None:
         """Return the score of a member, or None."""

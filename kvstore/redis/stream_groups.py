@@ -2,28 +2,47 @@
 
 A group delivers each entry to one of its consumers. The entry is then pending until the consumer acknowledges it.
 `stream_records.py` shows how all this is stored.
+
+If a group or a consumer with many pending entries is deleted, the sweep deletes their records later. Numbers are never
+used again, so nobody looks for these records. The exception is the row of a group that stays: there, the entries of a
+deleted consumer are *orphans*. All methods of `Group` hide them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from heapq import merge
 from itertools import islice
+from operator import itemgetter
 
 import msgspec
 from msgspec import Struct, field
 
 from kvstore.protocol.model import INT64_MAX, prefix_end
-from kvstore.redis import stream_ids
-from kvstore.redis.database import Database
+from kvstore.redis import stream_blocks, stream_ids
+from kvstore.redis.cuts import Linked
+from kvstore.redis.database import Database, Key
 from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import integer, natural
 from kvstore.redis.registry import Args, Keys, command, misused, subcommand
 from kvstore.redis.reply import NO_LIST, Reply
 from kvstore.redis.stream_ids import HIGHEST, LOWEST
-from kvstore.redis.stream_records import ENTRIES_BYTES_MAX, Entry, Front, Row, Stream, encode, reply_bytes, shown
+from kvstore.redis.stream_records import (
+    ENTRIES,
+    ENTRIES_BYTES_MAX,
+    Entry,
+    Front,
+    Row,
+    Stream,
+    encode,
+    reply_bytes,
+    shown,
+)
 
 _GROUPS, _CONSUMERS, _PENDING, _OWNED = b"g", b"c", b"p", b"o"
 UNKNOWN = -1
+# A scan of a group passes this many orphans. Then it goes on in the rows of the consumers, with a search for each.
+_ORPHANS_MAX = 100
 
 
 class GroupState(Struct, array_like=True, gc=False):
@@ -48,11 +67,19 @@ class ConsumerState(Struct, array_like=True, gc=False):
 
 
 class Pending(Struct, array_like=True, gc=False):
-    """An entry that a consumer has got and not yet acknowledged."""
+    """An entry that a consumer has got and not yet acknowledged.
+
+    `owner` is the number of the consumer. It is empty if the record is older than the first cut of the stream's table.
+    """
 
     consumer: bytes
     delivered_ms: int
     deliveries: int
+    owner: bytes = b""
+
+    def encoded(self) -> bytes:
+        """Return the value of the member. Without an owner, it is the same as before version 10."""
+        return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
 
 
 _decode_group = msgspec.msgpack.Decoder(GroupState).decode
@@ -101,18 +128,37 @@ class Group:
     def save(self) -> None:
         """Store the group, and the consumers that the command has used."""
         table = self.stream.table
-        self._pending.tidy()
-        table.put(_GROUPS + self.name, encode(self.state))
         for consumer in self._consumers.values():
             consumer.pending.tidy()
             table.put(self._consumer_prefix + consumer.name, encode(consumer.state))
+        self._pending.tidy(self.scan)
+        table.put(_GROUPS + self.name, encode(self.state))
 
     def destroy(self) -> None:
-        """Delete the group with its consumers. This takes as long as to acknowledge all pending entries."""
-        for consumer in self.consumers():
-            self.delete_consumer(consumer)
-        self.stream.table.delete(_GROUPS + self.name)
+        """Delete the group with its consumers. This reads all consumers, but not their pending entries."""
+        table, consumers, prefix = self.stream.table, self.consumers(), self._consumer_prefix
+        if self._are_many(len(consumers) + self.state.pending.count):
+            for consumer in consumers:
+                consumer.pending.discard()
+            self._pending.discard()
+            table.discard(prefix, prefix_end(prefix), len(consumers))
+        else:
+            for consumer in consumers:
+                self.delete_consumer(consumer)
+        table.delete(_GROUPS + self.name)
         self.stream.new_number()  # clients that wait for the group notice this: see `news_of`
+
+    def _are_many(self, count: int) -> bool:
+        return self.stream.may_cut and self.stream.table.are_many(count)
+
+    def members(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the names and values of all that the stream's table has of this group."""
+        yield _GROUPS + self.name, encode(self.state)
+        for consumer in self.consumers():
+            yield self._consumer_prefix + consumer.name, encode(consumer.state)
+            for entry_id, pending in self.owned(consumer):
+                yield _OWNED + consumer.state.number + entry_id, b""
+                yield _PENDING + self.state.number + entry_id, pending.encoded()
 
     # --- consumers ----------------------------------------------------------------------------------------------------
 
@@ -122,12 +168,13 @@ class Group:
 
     def consumer(self, name: bytes) -> Consumer | None:
         consumer = self._consumers.get(name)
-        if consumer is None:
-            value = self.stream.table.get(self._consumer_prefix + name)
-            if value is None:
-                return None
-            consumer = self._consumers[name] = Consumer(self.stream, name, _decode_consumer(value))
+        if consumer is None and (consumer := self._stored_consumer(name)) is not None:
+            self._consumers[name] = consumer
         return consumer
+
+    def _stored_consumer(self, name: bytes) -> Consumer | None:
+        value = self.stream.table.get(self._consumer_prefix + name)
+        return None if value is None else Consumer(self.stream, name, _decode_consumer(value))
 
     def consumers(self) -> list[Consumer]:
         """Return all consumers as they are stored, in the order of their names."""
@@ -151,33 +198,56 @@ class Group:
 
     def delete_consumer(self, consumer: Consumer) -> None:
         """Delete a consumer with its pending entries. Nobody will get these entries from this group again."""
-        for entry_id in [entry_id for entry_id, _ in consumer.pending.scan()]:
-            self._pending.delete(entry_id)
-            consumer.pending.delete(entry_id)
-        self.stream.table.delete(self._consumer_prefix + consumer.name)
+        table, front, count = self.stream.table, self.state.pending, consumer.state.pending.count
+        table.delete(self._consumer_prefix + consumer.name)
         self._consumers.pop(consumer.name, None)
+        if self._are_many(count):
+            consumer.pending.discard(Linked.PENDING, _PENDING + self.state.number)
+            front.count -= count
+            front.low, front.gone = next(self.scan(), (LOWEST,))[0], 0
+        else:
+            for entry_id in [entry_id for entry_id, _ in consumer.pending.scan()]:
+                self._pending.delete(entry_id)
+                consumer.pending.delete(entry_id)
 
     # --- pending entries ----------------------------------------------------------------------------------------------
 
     def pending(self, entry_id: bytes) -> Pending | None:
         value = self._pending.get(entry_id)
-        return None if value is None else _decode_pending(value)
+        pending = None if value is None else _decode_pending(value)
+        return None if pending is None or self._is_orphan(entry_id, pending) else pending
+
+    def _is_orphan(self, entry_id: bytes, pending: Pending) -> bool:
+        if not self.stream.table.was_cut:
+            return False
+        consumer = self._consumers.get(pending.consumer) or self._stored_consumer(pending.consumer)
+        if consumer is None:
+            return True
+        return pending.owner != consumer.state.number if pending.owner else consumer.pending.get(entry_id) is None
 
     def scan(
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
         """Yield the pending entries from `first` to `last`, in order. Do not change the stream meanwhile."""
-        found = self._pending.scan(first, last, reverse=reverse)
-        return ((entry_id, _decode_pending(value)) for entry_id, value in found)
+        orphans = 0
+        for entry_id, value in self._pending.scan(first, last, reverse=reverse):
+            pending = _decode_pending(value)
+            if not self._is_orphan(entry_id, pending):
+                yield entry_id, pending
+            elif (orphans := orphans + 1) == _ORPHANS_MAX:
+                first, last = (first, entry_id) if reverse else (entry_id, last)
+                rows = [self.owned(consumer, first, last, reverse=reverse) for consumer in self.consumers()]
+                yield from merge(*rows, key=itemgetter(0), reverse=reverse)
+                return
 
     def owned(
-        self, consumer: Consumer, first: bytes = LOWEST, last: bytes = HIGHEST
+        self, consumer: Consumer, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
         """Yield only those of a consumer."""
-        for entry_id, _ in consumer.pending.scan(first, last):
-            pending = self.pending(entry_id)
-            assert pending is not None, "the group has the pending entries of all its consumers"
-            yield entry_id, pending
+        for entry_id, _ in consumer.pending.scan(first, last, reverse=reverse):
+            value = self._pending.get(entry_id)
+            assert value is not None, "the group has the pending entries of all its consumers"
+            yield entry_id, _decode_pending(value)
 
     def assign(self, entry_id: bytes, old: Pending | None, new: Pending) -> None:
         """Make an entry pending. `old` is what `pending` returns for it."""
@@ -185,7 +255,11 @@ class Group:
             if old is not None:
                 self._owned_by(old).delete(entry_id)
             self._owned_by(new).put(entry_id, b"")
-        self._pending.put(entry_id, encode(new))
+        if self.stream.table.was_cut:
+            new.owner = self._consumers[new.consumer].state.number
+            if old is None:
+                self.stream.table.drop(_PENDING + self.state.number + entry_id)  # an orphan
+        self._pending.put(entry_id, new.encoded())
 
     def release(self, entry_id: bytes) -> bool:
         """End that an entry is pending. Returns False if it is not."""
@@ -221,6 +295,21 @@ class Group:
         if read == UNKNOWN or stream.has_gap_after(state.last_id):
             read = stream.position(state.last_id)
         return None if read == UNKNOWN else stream.state.added - read
+
+
+def members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the members of a stream's table, without those that wait for the sweep."""
+    for prefix in (ENTRIES, stream_blocks.BLOCKS):
+        yield from key.table.scan(prefix, prefix_end(prefix))
+    for group in Group.all(Stream(db, key)):
+        yield from group.members()
+
+
+def orphan_of(owned: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
+    """Return the id in a name of a deleted consumer's row, and a function that tells whether a `Pending` with this id
+    still is that consumer's."""
+    number, entry_id = owned[len(_OWNED) : -len(LOWEST)], owned[-len(LOWEST) :]
+    return entry_id, lambda value: _decode_pending(value).owner in (b"", number)
 
 
 def find_group(db: Database, key_name: bytes, name: bytes, where: str = "") -> Group:

@@ -3,6 +3,7 @@
 | member | its name | its value |
 |---|---|---|
 | an entry | `e`, id | its fields and values, one after the other |
+| a block of entries | `m`, its first id | how many entries it has (`stream_blocks.py`) |
 | a group | `g`, name | `GroupState`: its number, the last id that it has delivered, and so on |
 | a consumer | `c`, number of the group, name | `ConsumerState`: its number, and when it was last seen |
 | a pending entry | `p`, number of the group, id | `Pending`: its consumer, and when and how often it was delivered |
@@ -17,18 +18,21 @@ search has to skip them. So each row of ids has a `Front`, and a search begins t
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 from msgspec import Struct, field
+from msgspec.structs import astuple
 
-from kvstore.protocol.model import RESULT_BYTES_MAX
+from kvstore.protocol import versions
+from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis import stream_ids
+from kvstore.redis.cuts import Linked
 from kvstore.redis.database import Database, Key, Kind, decode_record
 from kvstore.redis.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.table import Table
 
-_ENTRIES = b"e"
+ENTRIES = b"e"
 _NUMBER_BYTES = 6
 # After this many deletions, the first id is looked up. This costs as much as to skip some tens of deleted records.
 _GONE_MAX = 100
@@ -92,6 +96,19 @@ class Row:
             self.front.count -= len(entry_ids)
             self.front.low, self.front.gone = entry_ids[-1], 1
 
+    def cut_first(self, count: int, last: bytes) -> None:
+        """Remove the first `count` members, however many they are. `last` is the id of the last of them."""
+        front, end = self.front, self._prefix + last + b"\0"
+        self._table.remove(self._prefix + front.low, end, count, (self._prefix, end))
+        front.count -= count
+        front.low, front.gone = last, 1
+
+    def discard(self, linked: Linked = Linked.NOTHING, links: bytes = b"") -> None:
+        """Leave all members to the sweep, as `Table.discard` does. Nobody may use this prefix again."""
+        if self.front.count:
+            start = self._prefix + self.front.low
+            self._table.discard(start, prefix_end(self._prefix), self.front.count, linked, links)
+
     def first(self) -> bytes:
         """Return the first id, or the lowest possible one if there is none."""
         front = self.front
@@ -101,10 +118,11 @@ class Row:
             front.low, front.gone = next(self.scan())[0], 0
         return front.low
 
-    def tidy(self) -> None:
-        """Let searches begin at the first id again, if many ids were deleted. Call this before `front` is stored."""
-        if self.front.gone >= _GONE_MAX:
-            self.first()
+    def tidy(self, scan: Callable[[], Iterator[tuple[bytes, object]]] | None = None) -> None:
+        """Let searches begin at the first id again, if many ids were deleted. Call this before `front` is stored.
+        `scan` is for a row that has records which do not count."""
+        if self.front.count and self.front.gone >= _GONE_MAX:
+            self.front.low, self.front.gone = next((scan or self.scan)())[0], 0
 
     def scan(
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
@@ -119,6 +137,13 @@ class Row:
         return ((name[at:], value) for name, value in found)
 
 
+class Block(Struct, array_like=True, gc=False):
+    """A run of `count` entries, from the id `first` on. See `stream_blocks.py`."""
+
+    first: bytes
+    count: int
+
+
 class StreamState(Struct, array_like=True, gc=False):
     """The part of a stream that is in the key's own record.
 
@@ -126,6 +151,7 @@ class StreamState(Struct, array_like=True, gc=False):
     - `deleted_id`: the highest id that XDEL has deleted.
     - `added`: how many entries were ever added.
     - `numbers`: how many numbers were given to groups and consumers. It also grows when a group is deleted.
+    - `block`: the newest one. If there is none, the record ends before it, as it did before version 10.
     """
 
     entries: Front = field(default_factory=Front)
@@ -133,6 +159,7 @@ class StreamState(Struct, array_like=True, gc=False):
     deleted_id: bytes = LOWEST
     added: int = 0
     numbers: int = 0
+    block: Block | None = None
 
 
 _decode_state = msgspec.msgpack.Decoder(StreamState).decode
@@ -141,16 +168,17 @@ _decode_state = msgspec.msgpack.Decoder(StreamState).decode
 class Stream:
     """A stream, while a command uses it. Call `save` after a change of `state` or of `entries`."""
 
-    __slots__ = ("_db", "_key", "entries", "now_ms", "state", "table")
+    __slots__ = ("_db", "_key", "entries", "may_cut", "now_ms", "state", "table")
 
     def __init__(self, db: Database, key: Key) -> None:
         db.shared.view.work.spend(4)
         self._db = db
         self._key = key
         self.now_ms = db.now_ms
+        self.may_cut = db.shared.rules >= versions.WITH_REDIS_LOAD
         self.table = key.table
         self.state = _decode_state(key.info) if key.info else StreamState()
-        self.entries = Row(key.table, _ENTRIES, self.state.entries)
+        self.entries = Row(key.table, ENTRIES, self.state.entries)
 
     @classmethod
     def find(cls, db: Database, name: bytes) -> Stream | None:
@@ -165,7 +193,7 @@ class Stream:
 
     def save(self) -> None:
         self.entries.tidy()
-        self._key.set_info(encode(self.state))
+        self._key.set_info(encode(self.state if self.state.block else astuple(self.state)[:-1]))
 
     def notify(self, event: str) -> None:
         """Publish what has happened to the stream."""

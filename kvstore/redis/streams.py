@@ -14,7 +14,7 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore.redis import stream_ids
+from kvstore.redis import stream_blocks, stream_ids
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError, no_such_key, syntax_error, wrong_count
 from kvstore.redis.numbers import integer
@@ -52,7 +52,15 @@ def _trim(stream: Stream, wanted: _Trim) -> int:
         excess = _in_blocks(min(excess, wanted.limit or excess), count)
     if not excess:
         return 0
-    found = [entry_id for entry_id, _ in islice(entries.scan(last=wanted.last), excess)]
+    members = islice(entries.scan(last=wanted.last), excess)
+    run = stream.table.few(members) if stream.may_cut else members
+    if run is None:
+        if wanted.last != HIGHEST:
+            excess = min(excess, stream_blocks.count_up_to(stream, wanted.last))
+        if excess := _in_blocks(excess, count) if wanted.is_rough else excess:
+            stream_blocks.cut(stream, excess)
+        return excess
+    found = [entry_id for entry_id, _ in run]
     if wanted.is_rough:
         del found[_in_blocks(len(found), count) :]
     entries.delete_first(found)
@@ -167,7 +175,10 @@ def xadd(db: Database, args: Args) -> Reply:
     stream = Stream.make(db, args[0])
     state = stream.state
     new_id = _next_id(stream, options.new_id)
-    stream.entries.put(new_id, encode(tuple(fields)))
+    value = encode(tuple(fields))
+    stream.entries.put(new_id, value)
+    if stream.may_cut:
+        stream_blocks.note_added(stream, new_id, len(value))
     state.last_id = new_id
     state.added += 1
     trim, trimmed = options.trim, 0
@@ -188,6 +199,8 @@ def xdel(db: Database, args: Args) -> Reply:
         return 0
     entry_ids = [stream_ids.read(text) for text in args[1:]]
     deleted = [entry_id for entry_id in entry_ids if stream.entries.delete(entry_id)]
+    for entry_id in deleted:
+        stream_blocks.note_deleted(stream, entry_id)
     if deleted:
         stream.state.deleted_id = max(stream.state.deleted_id, *deleted)
         stream.save()
@@ -220,6 +233,8 @@ def xsetid(db: Database, args: Args) -> Reply:
     if -1 < added < count:
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     state = stream.state
+    if last_id < state.last_id:  # new entries could get ids in the middle of old blocks
+        stream_blocks.forget_all(stream)
     state.last_id = last_id
     state.added = state.added if added < 0 else added
     state.deleted_id = state.deleted_id if deleted_id == LOWEST else deleted_id

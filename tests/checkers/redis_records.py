@@ -14,7 +14,8 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from kvstore.redis.counts import NODE, Node, Top
-from kvstore.redis.database import EXPIRY, GARBAGE, decode_record
+from kvstore.redis.cuts import FIRST, GARBAGE, TAG_BYTES
+from kvstore.redis.database import EXPIRY, decode_record
 from kvstore.redis.table import Large, members_of
 from tests.checkers.verdict import Inconsistent
 
@@ -51,7 +52,9 @@ def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
 
 def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, top: Top) -> int:
     """Raise `Inconsistent` if a count of an index is wrong. Returns how many records the index has."""
-    names = sorted(key[len(prefix) :] for key in records if prefix + NODE + b"\xff" < key < prefix + top.end)
+    ends = (key[len(prefix) :] for key in records if key.startswith(prefix))
+    untagged = (end[TAG_BYTES:] if end < FIRST else end for end in ends)
+    names = sorted(name for name in untagged if NODE + b"\xff" < name < top.end)
 
     def nodes(node: Node, rank: int, count: int) -> Iterator[Node]:
         yield node

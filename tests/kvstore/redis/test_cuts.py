@@ -1,0 +1,184 @@
+"""Ranges of any size are removed at once, and the sweep deletes their records later."""
+
+from __future__ import annotations
+
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.protocol import model
+from kvstore.redis import counts, cuts, elements, expiry, sorted_sets, stream_blocks, stream_groups, table
+from kvstore.redis.database import decode_record
+from kvstore.redis.table import Large
+from tests.checkers.redis_records import check_records
+from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.test_state import Node, block
+
+
+@pytest.fixture
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every table large, cut nearly every range, and let the sweep be slow."""
+    for module, name, value in (
+        (table, "SMALL_MEMBERS_MAX", 0),
+        (table, "DELETED_MAX", 1),
+        (table, "_DELETED_FACTOR_MAX", 2),
+        (elements, "ALWAYS_FEW", 1),
+        (sorted_sets, "ALWAYS_FEW", 1),
+        (cuts, "PARTS_FEW", 2),
+        (counts, "BUCKET_NAMES", 2),
+        (expiry, "_SWEPT_MAX", 2),
+        (expiry, "_RANGES_MAX", 2),
+        (stream_blocks, "ENTRIES_MAX", 3),
+        (stream_groups, "_ORPHANS_MAX", 2),
+    ):
+        monkeypatch.setattr(module, name, value)
+
+
+def sweep_all(store: Store) -> None:
+    while store.run([b"_SWEEP"]) != [b":0\r\n"]:
+        pass
+    check_records(store.view.records, ROOT)
+
+
+def run(store: Store, *commands: str) -> list[bytes]:
+    return store.run(*[command.encode().split() for command in commands])
+
+
+def numbers(count: int) -> str:
+    return "|".join(map(str, range(count)))
+
+
+def parts_of(store: Store, name: bytes) -> int:
+    body = decode_record(store.view.records[ROOT + b"0/" + name]).body
+    assert isinstance(body, Large)
+    return 0 if body.parts is None else len(body.parts.starts)
+
+
+WORDS = {
+    "key": "k|k|k|k|k|copy",
+    "n": numbers(30),
+    "few": "1|2|3|5",
+    "index": "0|1|2|3|5|8|13|-1|-2|-3|-5|-8|-13",
+    "pairs": "n n n n n n n n n n n n",
+    "zeros": "0 n 0 n 0 n 0 n 0 n 0 n",
+    "lex": "-|+|[1|(15|[18|(2|[22|[25|(4|[7",
+    "group": "g|h",
+    "who": "a|b|c",
+}
+SORTED = [
+    "ZREMRANGEBYRANK key index index", "ZREM key n n", "ZSCORE key n", "ZRANK key n", "ZCARD key", "ZPOPMIN key few",
+    "ZPOPMAX key few", "ZREVRANGE key index index", "ZCOUNT key n n", "ZUNION 1 key WITHSCORES", "COPY k copy REPLACE",
+]  # fmt: skip
+FORMS = {
+    "list": [
+        *["LPUSH key pairs", "RPUSH key pairs", "LTRIM key few -3", "LTRIM key index index", "LPOP key few"],
+        *["RPOP key few", "LPOP key", "RPOP key", "LINDEX key index", "LRANGE key index index", "LSET key index n"],
+        *["LREM key 1 n", "LINSERT key BEFORE n n", "COPY k copy REPLACE"],
+    ],
+    "scores": [
+        *SORTED,
+        *["ZADD key pairs"] * 6,
+        *["ZREMRANGEBYSCORE key n n", "ZREMRANGEBYSCORE key -inf few", "ZINCRBY key few n", "ZADD key NX n n"],
+    ],
+    "names": [
+        *SORTED,
+        *["ZADD key zeros"] * 6,
+        *["ZREMRANGEBYLEX key lex lex", "ZRANGEBYLEX key lex lex", "ZLEXCOUNT key lex lex"],
+    ],
+    "stream": [
+        *["XADD key next f v"] * 25,
+        *["XADD key MAXLEN n next f v", "XTRIM key MAXLEN n", "XTRIM key MINID id", "XDEL key id id", "XLEN key"],
+        *["XGROUP CREATE key group 0", "XREADGROUP GROUP group who COUNT few STREAMS key >"] * 4,
+        *["XGROUP DESTROY key h", "XGROUP DELCONSUMER key group who", "XGROUP SETID key group id"],
+        *["XACK key group id id", "XPENDING key group", "XCLAIM key group who 0 id id JUSTID"],
+        "XAUTOCLAIM key group who 0 id COUNT few JUSTID",
+        *["XREADGROUP GROUP group who STREAMS key 0", "XREVRANGE key + id COUNT few", "COPY k copy REPLACE"],
+    ],
+}  # fmt: skip
+
+
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("kind", FORMS)
+def test_random_commands_answer_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
+    chance, last_id, most_parts = Random(kind), 40, 0
+    with both(tmp_path) as two:
+        for args in islice(random_commands(chance, FORMS[kind], WORDS), 1500):
+            last_id += b"next" in args
+            ids = {b"next": lambda at=last_id: at, b"id": lambda at=last_id: at - chance.randrange(40)}
+            two.run(*[b"%d-0" % ids[word]() if word in ids else word for word in args])
+            if chance.random() < 0.2:
+                two.ours.run([b"_SWEEP"])
+                two.compare([b"k"])
+            if ROOT + b"0/k" in two.ours.view.records:
+                most_parts = max(most_parts, parts_of(two.ours, b"k"))
+        sweep_all(two.ours)
+        two.compare([b"k", b"copy"])
+    assert most_parts >= 3
+
+
+@pytest.mark.usefixtures("small")
+def test_removed_members_are_not_scanned_or_chosen() -> None:
+    store = Store()
+    long = "x" * 5000
+    run(store, "ZADD z " + " ".join(f"{n} {long}{n}" for n in range(20)))
+    run(store, "ZREMRANGEBYSCORE z 0 18", f"ZADD z 3 {long}3")
+    for command in ("ZSCAN z 0 COUNT 100", "ZRANDMEMBER z 5", "ZRANGEBYLEX z - +"):
+        assert run(store, command)[0].count(long.encode()) == 2
+    sweep_all(store)
+    assert run(store, f"ZSCORE z {long}3", "ZCARD z") == [b",3\r\n", b":2\r\n"]
+
+
+@pytest.mark.usefixtures("small")
+def test_a_key_that_is_cut_again_and_again_keeps_few_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cuts, "PARTS_FEW", 8)
+    store = Store()
+    for turn in range(60):
+        run(store, *[f"ZADD {key} {10 * turn + n} {turn}.{n}" for key in ("front", "middle") for n in range(10)])
+        run(store, f"ZREMRANGEBYSCORE front 0 {10 * turn}", f"ZREMRANGEBYSCORE middle {10 * turn + 1} {10 * turn + 8}")
+        run(
+            store, *[f"XADD s MAXLEN {20 if n else 5} * f v" for n in range(10)], "RPUSH l 1 2 3 4 5 6", "LTRIM l -3 -1"
+        )
+        sweep_all(store)
+    assert max(parts_of(store, name) for name in (b"front", b"middle", b"s", b"l")) < 16
+
+
+SIZE = 3000
+ADDED = [f"XADD k {n + 1} f v" for n in range(SIZE)]
+READ = [
+    *ADDED,
+    "XGROUP CREATE k g 0",
+    *["XREADGROUP GROUP g a COUNT 100 STREAMS k >"] * 29,
+    "XREADGROUP GROUP g b STREAMS k >",
+]
+
+
+@pytest.mark.parametrize(
+    ("made", "removal", "reply", "read", "found"),
+    [
+        ([f"RPUSH k {n}" for n in range(SIZE)], "LTRIM k 1500 -1", "+OK", "LINDEX k 0", "1500"),
+        ([f"ZADD k {n} {n}" for n in range(SIZE)], "ZREMRANGEBYSCORE k 700 2199", ":1500", "ZRANGE k 700 700", "2200"),
+        ([f"ZADD k 0 {n:04}" for n in range(SIZE)], "ZREMRANGEBYLEX k - (1500", ":1500", "ZRANGE k 0 0", "1500"),
+        (ADDED, "XTRIM k MINID 1501", ":1500", "XRANGE k - + COUNT 1", "1501-0"),
+        (READ, "XGROUP DELCONSUMER k g a", ":2900", "XPENDING k g", "2901-0"),
+        (READ, "XGROUP DESTROY k g", ":1", "XINFO GROUPS k", "*0"),
+    ],
+    ids=["list", "scores", "names", "stream", "consumer", "group"],
+)  # fmt: skip
+def test_neither_a_removal_nor_a_read_after_it_meets_all_records(
+    made: list[str], removal: str, reply: str, read: str, found: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "DELETED_MAX", 100)
+    monkeypatch.setattr(stream_blocks, "ENTRIES_MAX", 100)
+    node = Node()
+    node.run(block(*made))
+    with monkeypatch.context() as limits:
+        limits.setattr(model, "SCANNED_MAX", 1000)
+        limits.setattr(model, "REPLACED_MAX", 1000)
+        assert node.run(block(removal)) == [reply.encode() + b"\r\n"]
+        assert found.encode() in node.look(block(read))[0].split(b"\r\n")
+    before = node.look(block(read))
+    assert node.run(block("_SWEEP")) != [b":0\r\n"]
+    assert node.look(block(read)) == before
