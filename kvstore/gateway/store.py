@@ -66,6 +66,10 @@ Answered = Callable[[bytes, int], object]
 NO_REVISION = -1
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; send only this command again: "
+_USED_UP = (
+    f"its {TIMEOUT_S} s were used up in the gateway, by its own earlier steps or by the commands before it; if this "
+    "happens often, send less at a time"
+)
 INTERNAL_ERROR = error("ERR internal error; the log of the gateway says more")
 _NO_ACCESS_KEY = ("unauthenticated", "certificate_missing")
 
@@ -229,7 +233,7 @@ class _Lane:
                     store.fail(one, failure, is_alone=len(sent) == 1)
                 continue
             self._under_way += 1
-            future.add_done_callback(partial(self._answered, sent, now))
+            future.add_done_callback(partial(self._answered, sent, now, timeout_s < _HURRIED_S and not trouble))
 
     def _take(self, now: float, trouble: str) -> list[Waiting]:
         """Return the blocks of the next request. Answer those that have waited for too long."""
@@ -244,10 +248,15 @@ class _Lane:
             if one.until > now + LEFT_MIN_S:
                 taken.append(one)
             else:
-                one.answered(loading(f"the command was not sent: {trouble}") if trouble else _NO_TIME, NO_REVISION)
+                one.answered(
+                    loading(f"the command was not sent: {trouble}") if trouble else not_run(_USED_UP), NO_REVISION
+                )
         return taken
 
-    def _answered(self, sent: list[Waiting], sent_at: float, future: asyncio.Future[CommandsResult]) -> None:
+    def _answered(
+        self, sent: list[Waiting], sent_at: float, is_hurried: bool, future: asyncio.Future[CommandsResult]
+    ) -> None:
+        """`is_hurried` is true if the gateway has left the store little time for the request."""
         self._under_way -= 1
         store = self._store
         failure = None if future.cancelled() else future.exception()
@@ -258,12 +267,14 @@ class _Lane:
                 store.settle(one, answer, max(0, result.revision - later))
         else:
             assert isinstance(failure, KvError), f"a call ends with an answer or a KvError, not with {failure!r}"
+            if is_hurried and failure.code == "timeout":
+                failure = GatewayBusy(_USED_UP)
             for one in sent:
                 store.fail(one, failure, is_alone=len(sent) == 1)
         if self._waiting and not self._is_due:
             took_s = asyncio.get_running_loop().time() - sent_at
             slow = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
-            self._send(slow if failure is None or isinstance(failure, Refused) else str(failure))
+            self._send(slow if failure is None or isinstance(failure, (Refused, GatewayBusy)) else str(failure))
 
 
 def refusal(answer: bytes) -> bytes:
@@ -281,12 +292,6 @@ def loading(why: str) -> bytes:
 def not_run(why: str) -> bytes:
     """Return the reply for a command that surely did not run, although the store may be healthy."""
     return NOT_RUN + error(why)[1:]
-
-
-_NO_TIME = not_run(
-    f"its {TIMEOUT_S} s were used up in the gateway, by its own earlier steps or by the commands before it; if this "
-    "happens often, send less at a time"
-)
 
 
 def error_reply(failure: KvError) -> bytes:

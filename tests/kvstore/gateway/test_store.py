@@ -66,11 +66,15 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
 async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> None:
     client = SilentClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
+    now, replies = asyncio.get_running_loop().time(), []
     for seconds in (1.4, 60):
-        until_s = asyncio.get_running_loop().time() + seconds
-        store.run(block(b"n"), lambda *_: None, writes=True, size_bytes=1, until=until_s)
+        store.run(block(b"n"), lambda reply, _: replies.append(reply), writes=False, size_bytes=1, until=now + seconds)
     await until(lambda: client.sent)
     assert client.sent[-1][1] > 30
+    for _, _, future in client.sent:
+        future.set_exception(Unavailable("no answer", code="timeout"))
+    await until(lambda: len(replies) == 2)
+    assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], "only one gave the store its time"
 
 
 async def test_a_pipeline_is_not_sent_again_after_a_part_has_run() -> None:

@@ -41,7 +41,7 @@ DIFFERS: Final = {
     "CLIENT": "It knows the clients of this gateway",
     "COMMAND": "DOCS returns nothing. LIST ignores FILTERBY. GETKEYS does not know scripts, functions and WATCH",
     "CONFIG": "Only `notify-keyspace-events` can be changed. Other settings are fixed, or have no effect",
-    "DBSIZE": "An expired key counts until it is deleted, a second or two later",
+    "DBSIZE": "An expired key counts until it is deleted, a second or two later. In a script, it reads all keys",
     "EVAL EVALSHA EVAL_RO EVALSHA_RO": "A script may take 4 seconds and 64 MiB. Its commands that write have the "
     "limits of a transaction. It cannot call COMMAND, INFO, LASTSAVE or PUBSUB. If it lists keys, it may miss those "
     "that are made at the same moment",
@@ -56,7 +56,7 @@ DIFFERS: Final = {
     "others",
     "HSCAN SCAN SSCAN ZSCAN": "A cursor belongs to its gateway. At another one, or after a restart, the scan begins "
     "again",
-    "INFO": "It has only the fields that programs look at",
+    "INFO": "See [Statistics](#statistics). A field that is not counted is left out",
     "LASTSAVE": "It returns the present time",
     "MEMORY": "USAGE returns about how much a node needs on its disk",
     "MULTI": "AUTH, CONFIG, FUNCTION, HELLO, SCRIPT, SUBSCRIBE and its like cannot be part of a transaction",
