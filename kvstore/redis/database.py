@@ -17,8 +17,11 @@ from typing import TypeVar, cast
 import msgspec
 from msgspec import Struct
 
+from kvstore.protocol import versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
-from kvstore.protocol.model import VALUE_BYTES_MAX, prefix_end
+from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
+from kvstore.redis.counts import Allowance
+from kvstore.redis.cuts import GARBAGE
 from kvstore.redis.errors import CommandError, wrong_type
 from kvstore.redis.table import Large, Table
 from kvstore.redis.view import TimeNotCommitted, View
@@ -46,7 +49,9 @@ _MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
 """The keys of all records of a gateway begin with this."""
 # Records below the root that belong to no database.
-EXPIRY, GARBAGE, MESSAGES, SETTINGS = b"*expiry/", b"*garbage/", b"*messages", b"*settings"
+EXPIRY, MESSAGES, SETTINGS = b"*expiry/", b"*messages", b"*settings"
+SCORES_END = b"t"
+"""Half of the names of a sorted set come before this one (`scores.py`). They have an index of counts."""
 
 
 class Kind(IntEnum):
@@ -64,9 +69,11 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     """The record of a key.
 
     - `body`: a string, or the members.
-    - `deadline_ms`: when the key expires, in log time. 0: never.
+    - `deadline_ms`: when the key expires, in Redis time (`state/redis_time.py`). 0: never.
     - `looked_at_ms`: the time of the key's record in the expiry index. 0: it has none. It is never after the deadline.
     - `info`: what a type has to know besides the members.
+    - `leapt_ms`: `Shared.leapt_ms` when the deadline was written. Later leaps move the deadline. None: the time was
+      sure, and nothing moves it. A 0 is not stored, so records from before version 10 keep their form.
     """
 
     kind: int
@@ -74,6 +81,7 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     deadline_ms: int = 0
     looked_at_ms: int = 0
     info: bytes = b""
+    leapt_ms: int | None = 0
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -93,11 +101,13 @@ class Key:
         "deadline_ms",
         "info",
         "is_changed",
+        "is_deadline_sure",
         "is_new",
         "is_stored",
         "kind",
         "looked_at_ms",
         "name",
+        "stored_deadline_ms",
         "table",
         "value",
     )
@@ -109,6 +119,8 @@ class Key:
         self.counted_bytes = len(self.value)  # of the value, in the budget of the request
         self.table: Table = body if isinstance(body, Table) else _NO_TABLE
         self.deadline_ms = 0
+        self.stored_deadline_ms = 0  # as it was loaded
+        self.is_deadline_sure = False  # no leap of the time moves that deadline
         self.looked_at_ms = 0
         self.info = b""
         self.is_stored = False  # there is a record for it
@@ -140,27 +152,34 @@ class Key:
 class Shared:
     """The time, the records and the messages that all databases of a request share.
 
-    - `now_ms`: the time for all commands of the request, in log time.
+    - `now_ms`: the time for all commands of the request, in Redis time (`state/redis_time.py`).
     - `lives_from_ms`: the time from which times to live count. It is later than `now_ms` if a script began long ago.
-    - `committed_ms`: the newest log time that every node has or will have. In `apply`, it is `now_ms`.
+    - `committed_ms`: the newest time that every node has or will have. In `apply`, it is `now_ms`.
+    - `is_time_sure`: false if the real time may be much later. `leapt_ms`: the sum of the leaps after such times.
     - `writes`: false if the request may change nothing.
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
     - `messages`: the channels and payloads that the request publishes, in order.
+    - `allowance`: what the request may still read to keep indexes of counts in shape.
+    - `count_keys`: returns the number of keys in a database without reading them. None: nobody has counted them.
     - `selected`: the database that the next command uses.
-    - `keeps_limits`: false if the version of the log entry is below `versions.WITH_WORK`. All messages are then one
-      record, of any size, and `portion` does not look at sizes.
+    - `rules`: the version of the log entry. Below `versions.WITH_WORK`, all messages are one record, of any size, and
+      `portion` does not look at sizes.
     """
 
     __slots__ = (
         "_chance",
         "_databases",
         "_events",
+        "allowance",
         "committed_ms",
-        "keeps_limits",
+        "count_keys",
+        "is_time_sure",
+        "leapt_ms",
         "lives_from_ms",
         "messages",
         "now_ms",
         "root",
+        "rules",
         "seed",
         "selected",
         "view",
@@ -172,11 +191,15 @@ class Shared:
         self.root = root
         self.now_ms = self.lives_from_ms = now_ms
         self.committed_ms = committed_ms
+        self.is_time_sure = False
+        self.leapt_ms = 0
         self.writes = writes
         self.seed = seed
-        self.keeps_limits = True
+        self.rules = versions.VERSION
+        self.count_keys: Callable[[int], int] | None = None
         self._chance: random.Random | None = None
         self._events: str | None = None
+        self.allowance = Allowance()
         self.messages: list[tuple[bytes, bytes]] = []
         self.selected = Database(self, 0)
         self._databases = {0: self.selected}
@@ -217,7 +240,7 @@ class Shared:
         taken, size_bytes = [], 0
         for item in islice(items, most):
             taken.append(item)
-            if self.keeps_limits and (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
+            if self.rules >= versions.WITH_WORK and (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
                 return taken, True
         return taken, len(taken) == most
 
@@ -231,7 +254,8 @@ class Shared:
         for database in self._databases.values():
             database.save()
         if self.messages:
-            for number, part in enumerate(_parts(self.messages) if self.keeps_limits else [self.messages]):
+            parts = _parts(self.messages) if self.rules >= versions.WITH_WORK else [self.messages]
+            for number, part in enumerate(parts):
                 self.view.put(self.root + MESSAGES + (b"/%d" % number if number else b""), _encode(part))
 
 
@@ -359,8 +383,17 @@ class Database:
         self._work.spend(3 + len(body) // 4 if isinstance(body, dict) else 3)
         key = Key(name, stored.kind, body if isinstance(body, bytes) else self._table(body))
         key.deadline_ms, key.looked_at_ms, key.info = stored.deadline_ms, stored.looked_at_ms, stored.info
+        if stored.deadline_ms:
+            key.deadline_ms = key.stored_deadline_ms = self._deadline_of(stored)
+            key.is_deadline_sure = stored.leapt_ms is None
         key.is_stored = True
         return key
+
+    def _deadline_of(self, stored: Stored) -> int:
+        """Return the deadline of a record, moved by the leaps since it was written."""
+        if not stored.deadline_ms or stored.leapt_ms is None or self.shared.leapt_ms <= stored.leapt_ms:
+            return stored.deadline_ms
+        return min(INT64_MAX, stored.deadline_ms + self.shared.leapt_ms - stored.leapt_ms)
 
     def _table(self, stored: dict[bytes, bytes] | Large) -> Table:
         return Table(self.shared.view, self.shared.root, stored)
@@ -381,8 +414,15 @@ class Database:
             key.is_changed = True
 
     def record(self, name: bytes) -> bytes | None:
-        """Return the record of a key as it was before this request."""
-        return self.shared.view.get(self.prefix + name)
+        """Return the record of a key as it was before this request, for a reader that knows nothing of leaps."""
+        record = self.shared.view.get(self.prefix + name)
+        if record is None or not self.shared.leapt_ms:
+            return record
+        stored = decode_record(record)  # `find` has counted this work once, and the reply counts by its size
+        deadline_ms = self._deadline_of(stored)
+        if deadline_ms == stored.deadline_ms:
+            return record
+        return _encode(msgspec.structs.replace(stored, deadline_ms=deadline_ms, leapt_ms=None))
 
     # --- all keys -----------------------------------------------------------------------------------------------------
 
@@ -425,11 +465,22 @@ class Database:
                 self._look_at(key, 0)
             elif not key.looked_at_ms or key.deadline_ms < key.looked_at_ms:
                 self._look_at(key, key.deadline_ms)
-            body = key.value if key.kind == Kind.STRING else key.table.stored()
-            stored = Stored(key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)
+            body = key.value if key.kind == Kind.STRING else self._stored_table(key)
+            stored: tuple[object, ...] = (key.kind, body, key.deadline_ms, key.looked_at_ms, key.info)  # a `Stored`
+            if key.deadline_ms:
+                if key.is_deadline_sure if key.deadline_ms == key.stored_deadline_ms else self.shared.is_time_sure:
+                    stored += (None,)
+                elif self.shared.leapt_ms:
+                    stored += (self.shared.leapt_ms,)
             self.shared.view.put(self.prefix + key.name, _encode(stored))
             key.is_stored = True
             key.is_changed = key.table.is_changed = False
+
+    def _stored_table(self, key: Key) -> dict[bytes, bytes] | Large:
+        table, shared = key.table, self.shared
+        if key.kind == Kind.SORTED_SET and shared.rules >= versions.WITH_REDIS_LOAD:
+            return table.stored(shared.allowance, SCORES_END, table.count // 2)
+        return table.stored(shared.allowance)
 
     def _look_at(self, key: Key, time_ms: int) -> None:
         """Set the time at which `expiry.py` looks whether the key has expired. 0: never."""
@@ -468,12 +519,6 @@ class Database:
         if key is not None and key.is_new:
             key.is_new = False
             self.notify("n", "new", name)
-
-
-def table_id_of(record: bytes) -> bytes:
-    """Return the id of the table that a key's record names, or empty if its members are in the record itself."""
-    body = decode_record(record).body
-    return body.id if isinstance(body, Large) else b""
 
 
 def key_too_long() -> CommandError:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from kvstore.protocol.model import DATABASES
+from kvstore.redis import scores, stream_groups
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
 from kvstore.redis.errors import CommandError, no_such_key, syntax_error
 from kvstore.redis.numbers import integer
@@ -15,6 +16,7 @@ from kvstore.redis.registry import ALL, NO_KEYS, TWO, Args, command
 from kvstore.redis.reply import Reply
 from kvstore.redis.scans import cut, page
 from kvstore.redis.times import deadline_or_past
+from kvstore.redis.view import TimeNotCommitted
 
 NAMES = {
     Kind.STRING: "string",
@@ -198,8 +200,12 @@ def copy(db: Database, args: Args) -> Reply:
     made = target.replace(args[1], key.kind)
     if key.kind == Kind.STRING:
         made.set_value(key.value)
+    elif key.kind == Kind.SORTED_SET and key.table.was_cut:
+        for member, packed in scores.scan(key):
+            scores.put(made, member, packed)
     else:
-        for name, value in key.table.items():
+        is_cut_stream = key.kind == Kind.STREAM and key.table.was_cut
+        for name, value in stream_groups.members(db, key) if is_cut_stream else key.table.items():
             made.table.put(name, value)
     made.set_info(key.info)
     made.expire_at(key.deadline_ms)
@@ -261,7 +267,10 @@ def scan(db: Database, args: Args) -> Reply:
 
 @command("DBSIZE", 1, NO_KEYS)
 def dbsize(db: Database, args: Args) -> Reply:
-    return sum(1 for _ in db.scan())
+    if db.shared.count_keys is None:
+        return sum(1 for _ in db.scan())
+    db.save()
+    return db.shared.count_keys(db.number)
 
 
 @command("RANDOMKEY", 1, NO_KEYS)
@@ -321,5 +330,7 @@ def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
 
 @command("TIME", 1, NO_KEYS)
 def time(db: Database, args: Args) -> Reply:
+    if db.now_ms > db.shared.committed_ms:
+        raise TimeNotCommitted  # otherwise another node, or the next leader, could show an earlier time
     seconds, milliseconds = divmod(db.now_ms, 1000)
     return [b"%d" % seconds, b"%d" % (1000 * milliseconds)]

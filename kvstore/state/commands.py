@@ -8,6 +8,7 @@ Access keys allow or deny a block by the keys that its commands name.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from itertools import islice
 
@@ -25,12 +26,14 @@ from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
 from kvstore.redis.view import STEP_US, TimeNotCommitted
+from kvstore.state import redis_counts
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay
+from kvstore.state.redis_time import RedisTime
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
-from kvstore.work import TooMuchWork, Work, paced
+from kvstore.work import TooMuchWork, Work, pace, paced
 
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
@@ -48,26 +51,30 @@ _DAMAGED = answers.REFUSED + (
 _TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
 # The work of a block without its commands, and that to read or write a record by its key.
 _BLOCK_US, _RECORD_US = 10, 4
+_STATISTICS_US = 100  # with keys in all databases
+# A scan looks through up to 256 writes of its block. More are kept sorted: new keys are inserted one by one, unless
+# they are more than a sixteenth of all. Each insertion moves the keys after it.
+_UNSORTED_MAX, _INSERTED_SHARE, _MOVED_PER_US = 256, 16, 8192
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
 class Moment(Struct, frozen=True):
     """The time at which blocks run, and what they may do.
 
-    - `now_ms`: the log time, or what it would be now.
-    - `committed_ms`: the log time of the state.
+    - `now_ms`: Redis time, or what it would be now.
+    - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
     """
 
     now_ms: int
-    committed_ms: int
+    committed: RedisTime
     seed: int
     writes: bool
 
 
-def run_writes(view: Overlay, request: RunCommands, now_ms: int) -> bytes:
+def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
     """Run the blocks of a log entry's request. Returns the encoded result."""
-    return _run_blocks(view, request, view.leases.rights, Moment(now_ms, now_ms, 0, writes=True))
+    return _run_blocks(view, request, view.leases.rights, Moment(time.now_ms, time, 0, writes=True))
 
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
@@ -82,6 +89,8 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
         return True
     words = 0
     for block in request.blocks if rights.uses_redis else ():
+        if block == model.DEFERS:
+            continue
         words += 4 + sum(map(len, block.commands[:4]))
         if words > _LOOKED_AT_MAX:
             return False
@@ -95,8 +104,15 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
     results: list[bytes] = []
     size_bytes = 0
     for block in paced(request.blocks, 1):
+        if block.protocol == model.DEFERRED_BLOCK:
+            results.append(answers.DEFERRED + block.commands[0][0])
+            continue
         if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
             results.append(answers.AGAIN)
+            continue
+        if not moment.writes and block.commands == answers.STATISTICS:
+            results.append(redis_counts.shown(view.redis_counts(), rights))
+            pace(_STATISTICS_US)
             continue
         view.budget.next_request()
         try:
@@ -140,19 +156,25 @@ def _is_full(view: Overlay) -> bool:
 
 def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> bytes:
     """Run the commands of a block, write what they have changed, and return their replies."""
+    if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
+        return b""
     records = _Records(view)
-    now_ms, committed_ms, seed = moment.now_ms, moment.committed_ms, moment.seed or view.revision
-    if not _are_unchanged(records, root, block.watched, now_ms, committed_ms):
+    time = moment.committed
+    now_ms, committed_ms, seed = moment.now_ms, time.now_ms, moment.seed or view.revision
+    if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):
         return answers.CHANGED
     if block.at_ms:
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
-        if not _are_unchanged(records, root, block.watched, now_ms, committed_ms):
+        if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
-    shared.lives_from_ms = max(now_ms, moment.now_ms)
-    shared.keeps_limits = view.rules >= versions.WITH_WORK
+    shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
+    shared.lives_from_ms = max(now_ms, moment.now_ms + (time.doubt_ms if shared.is_time_sure else 0))
+    shared.rules = view.rules
+    if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT:
+        shared.count_keys = records.count_keys
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
@@ -169,7 +191,7 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: W
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
     # If a block brings its own time, even a command that reads can delete a key as expired.
     writes_all = block.at_ms > 0
-    for record in touched(root, block.database, (counted(args, work) for args in block.commands)):
+    for record in touched(root, block.database, (counted(args, work) for args in block.commands), rules):
         work.spend(2)
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
@@ -180,11 +202,12 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: W
 
 
 def _are_unchanged(
-    records: _Records, root: bytes, watched: tuple[WatchedKey, ...], now_ms: int, committed_ms: int
+    records: _Records, root: bytes, watched: tuple[WatchedKey, ...], now_ms: int, committed_ms: int, leapt_ms: int
 ) -> bool:
     if not watched:
         return True
     shared = Shared(records, root, now_ms, committed_ms, 0, writes=False)
+    shared.leapt_ms = leapt_ms
     for one in watched:
         database = shared.database(one.database)
         if database.revision(one.key) != max(0, one.revision):
@@ -197,13 +220,14 @@ def _are_unchanged(
 class _Records:
     """The records as the commands of one block see them (`kvstore/redis/view.py`)."""
 
-    __slots__ = ("_before", "_ids", "_revision", "_view", "_writes", "work")
+    __slots__ = ("_before", "_ids", "_order", "_revision", "_view", "_writes", "work")
 
     def __init__(self, view: Overlay) -> None:
         self._view = view
         self.work = view.budget.work
         self._revision = view.revision + 1
         self._writes: dict[bytes, bytes | None] = {}
+        self._order: list[bytes] = []  # the keys of `_writes`, sorted, as of the last scan
         self._before: dict[bytes, bytes | None] = {}
         self._ids = 0
 
@@ -227,8 +251,23 @@ class _Records:
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         budget = self._view.budget
         budget.begin()
-        for key, packed in budget.scanning(self._view.scan(start, end, reverse, self._writes)):
+        for key, packed in budget.scanning(self._view.scan(start, end, reverse, self._writes_in(start, end))):
             yield key, packed[HEADER_BYTES:]
+
+    def _writes_in(self, start: bytes, end: bytes) -> dict[bytes, bytes | None]:
+        """Return the writes that a scan has to look through. Otherwise each scan of a large block would pass all."""
+        writes, order = self._writes, self._order
+        if len(writes) <= _UNSORTED_MAX or self._view.rules < versions.WITH_REDIS_LOAD:
+            return writes
+        new = list(islice(reversed(writes), len(writes) - len(order)))
+        if len(new) * _INSERTED_SHARE > len(order):
+            order = self._order = self.work.sorted(writes)
+        else:
+            for key in self.work.each(new, 1 + len(order) // _MOVED_PER_US):
+                insort(order, key)
+        found = order[bisect_left(order, start) : bisect_left(order, end) if end else len(order)]
+        self.work.spend(len(found) // 8)
+        return {key: writes[key] for key in found}
 
     def put(self, key: bytes, value: bytes) -> None:
         too_large = len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
@@ -242,6 +281,12 @@ class _Records:
         self.work.spend(_RECORD_US)
         self._replaced(key)
         self._writes[key] = None
+
+    def count_keys(self, database: int) -> int:
+        """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
+        self.work.spend(_RECORD_US + len(self._view.changes))
+        written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
+        return redis_counts.after(self._view.redis_counts(), written).keys[database]
 
     def new_id(self) -> bytes:
         # No other block that changes something has this revision.
