@@ -48,8 +48,9 @@ async def watched_by_tools() -> tuple[bool, str]:
             pipe = redis.pipeline(transaction=False)
             for number in range(_KEYS):
                 pipe.set(str(number), bytes(_VALUE_BYTES), ex=3600 if number < _EXPIRING else None)
-            await pipe.llen("0").execute(raise_on_error=False)
-            connection = await worker.connection_pool.get_connection()
+            pipe.llen("0")
+            await pipe.execute(raise_on_error=False)
+            connection = await worker.connection_pool.get_connection()  # type: ignore[no-untyped-call]
             await connection.send_command("BLPOP", "jobs", 0)
 
             async def is_blocked() -> bool:
