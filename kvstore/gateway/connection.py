@@ -1,7 +1,8 @@
 """The connection of one client: its commands in, and the replies out, in the same order.
 
 Commands that only need the store are *plain*. All plain commands that have arrived run together, as one block. Other
-commands run one at a time: `commands/` has them. While a command waits for its reply, those after it wait as well.
+commands run one at a time: `commands/` has them. While a command waits for its reply, those after it wait as well. Only
+scripts that follow each other may `join`.
 
 Every buffer is bounded. A connection is not read while `QUEUE_MAX` commands or `QUEUE_BYTES_MAX` wait. While a client
 leaves `UNREAD_BYTES_MAX` unread, its commands wait. If a message comes then, the connection is closed: the client has
@@ -20,7 +21,7 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from typing import cast
+from typing import TypeVar, cast
 
 from msgspec import Struct
 
@@ -57,6 +58,7 @@ from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import current_limit, shares_of
 from kvstore.system.rate_limited_log import LOG_EVERY_S
 
+_T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
 # Programs send pipelines of some thousand commands, and read the replies only afterwards.
 QUEUE_MAX = 10_000
@@ -185,6 +187,7 @@ class Connection(asyncio.Protocol):
         self.last_command = b""
         self.statistics = connections.statistics_of("")
         self._running: Sequence[Command] = ()
+        self._singles = 0  # the commands, with the present one, that `join` leaves alone
         self.began_at = 0.0
         """When the commands that run now began, by `Backend.now`. The time of waiting for a key does not count."""
         self.is_busy = False
@@ -329,6 +332,32 @@ class Connection(asyncio.Protocol):
     def run_in_sandbox(self, script_run: ScriptRun) -> None:
         """Run commands that need more than one request to the store."""
         self.backend.runner_of(self.store).run(script_run)
+
+    def join(self, most: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
+        """Let up to `most` of the next commands run with the present one, and return what `prepare` makes of them.
+        They end before the first one for which it returns None. The answer must have the replies of all of them."""
+        queue, commands, prepared = self._queue, list(self._running), list[_T]()
+        while queue and len(prepared) < most and self.running_bytes < _TOGETHER_BYTES_MAX and not self._singles:
+            one = prepare(queue[0])
+            if one is None:
+                break
+            prepared.append(one)
+            commands.append(args := queue.popleft())
+            self._queued_bytes -= size_of(args)
+            self.running_bytes += size_of(args)
+            self._may_write = self._may_write or args[0].upper() in _MAY_WRITE
+        self._running = commands
+        return prepared
+
+    def put_back(self) -> None:
+        """Undo `join`, because the commands cannot run together. They will run one by one."""
+        self._running, joined = self._running[:1], self._running[1:]
+        if joined and not self.is_closing:
+            self._queue.extendleft(reversed(joined))
+            size_bytes = sum(map(size_of, joined))
+            self._queued_bytes += size_bytes
+            self.running_bytes -= size_bytes
+            self._singles = len(joined) + 1
 
     def work(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
         """Let a coroutine find the reply. If it returns None, something else answers."""
@@ -540,6 +569,7 @@ class Connection(asyncio.Protocol):
         """Run a command that is not plain. Returns the size of its reply, or 0 if that comes later."""
         name = args[0].upper()
         self.last_command = name[:_NAME_BYTES_MAX]
+        self._singles = max(0, self._singles - 1)
         self._begin((args,), size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes))
         handler = HANDLERS.get(name)
         reply: bytes | None

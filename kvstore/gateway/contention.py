@@ -17,10 +17,12 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
+from typing import Protocol
 
 from msgspec import Struct
 
 from kvstore.gateway.requests import Command
+from kvstore.gateway.runs import Part
 from kvstore.gateway.store import Answered
 from kvstore.protocol.model import WatchedKey
 from kvstore.protocol.turns import TURN_KEYS_MAX
@@ -31,9 +33,24 @@ _REMEMBERED_S = 2.0
 _LINES_MAX = 8
 # The other half of a turn is for the keys that the runs declare.
 _LINE_KEYS_MAX = TURN_KEYS_MAX // 2
-# More would make the first run of a batch wait long for the last.
+# Scripts in one batch. More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64
 _TOGETHER_BYTES_MAX = 8 * 1024 * 1024
+
+
+class Pipeline(Protocol):
+    """The scripts that a client has sent behind the one that runs. Libraries send those of many jobs on one connection.
+
+    `parts` are the ones that run with it. The answer has their replies as well.
+    """
+
+    parts: list[Part]
+
+    def join(self, most: int) -> None:
+        """Add up to `most` scripts that have come by now."""
+
+    def put_back(self) -> None:
+        """Remove all parts. They run later, one by one."""
 
 
 class ScriptRun(Struct):
@@ -54,6 +71,13 @@ class ScriptRun(Struct):
     watched: tuple[WatchedKey, ...] = ()
     runs_alone: bool = False
     lost_s: float | None = None
+    pipeline: Pipeline | None = None
+
+    @property
+    def parts(self) -> list[Part]:
+        """Its commands, and the scripts that have joined them."""
+        first = Part(self.database, self.protocol, self.commands, self.keys)
+        return [first] if self.pipeline is None else [first, *self.pipeline.parts]
 
     @property
     def script(self) -> int:
@@ -72,12 +96,20 @@ class Line:
     def take(self) -> list[ScriptRun]:
         """Remove and return the next runs that may go together."""
         waiting, runs, size_bytes = self.waiting, list[ScriptRun](), 0
-        while waiting and len(runs) < _TOGETHER_MAX:
+        room = _TOGETHER_MAX
+        while waiting and room > 0:
             if runs:
                 size_bytes += sum([sum(map(len, command)) for command in waiting[0].commands])
                 if size_bytes > _TOGETHER_BYTES_MAX or runs[0].runs_alone or waiting[0].runs_alone:
                     break
             runs.append(waiting.popleft())
+            room -= len(runs[-1].parts)
+        # The pipelines share the room that is left. So a long one keeps no other client waiting.
+        for place, run in enumerate(runs):
+            if run.pipeline is not None and not run.runs_alone:
+                room += len(run.pipeline.parts)
+                run.pipeline.join((room - len(run.pipeline.parts)) // (len(runs) - place))
+                room -= len(run.pipeline.parts)
         return runs
 
 
@@ -130,7 +162,8 @@ class Lines:
     def _declared(self, run: ScriptRun) -> Iterator[bytes]:
         """Yield the records of the first keys that a run declares. Further ones count as undeclared."""
         prefix = self.record(run.database, b"")
-        return (prefix + key for key in run.keys[:TURN_KEYS_MAX])
+        keys = chain.from_iterable([part.keys for part in run.parts])
+        return (prefix + key for key in islice(keys, TURN_KEYS_MAX))
 
     def _line_for(self, run: ScriptRun) -> Line:
         """Return the line of a run. In the place of the common line, return a new one if there is room."""

@@ -5,8 +5,8 @@ commands that write to the store, with the revisions of all keys that were read.
 everything runs again on a new copy. So a script takes effect as a whole, at one moment, as in Redis.
 
 Script runs that wait together go one after the other on the same copy, and take effect together: they are a batch. So
-many clients that run scripts on the same key do not hinder each other. If a batch is slow, the next one overtakes it in
-another sandbox.
+many clients that run scripts on the same key do not hinder each other. The scripts of one pipeline also go together.
+If a batch is slow, the next one overtakes it in another sandbox.
 
 If other writers are faster, the runs go to a line that takes turns at the leader (`contention.py`, `server/turns.py`):
 
@@ -32,7 +32,7 @@ from kvstore.gateway.contention import Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
-from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Part, Question, Run, Task
+from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Question, Run, Task
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
 from kvstore.protocol.errors import KvError
@@ -139,11 +139,11 @@ class Runner:
     async def _run(self, line: Line, runs: list[ScriptRun], turn: Turn) -> None:
         """Do runs together. Answer them, or put them back into their lines."""
         loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
-        parts = [Part(run.database, run.protocol, run.commands, run.keys) for run in runs]
+        parts = [part for run in runs for part in run.parts]
         task, began = Run(self._store.root, self._store.chance.getrandbits(62), parts), loop.time()
         lost_s = max([run.lost_s for run in runs if run.lost_s is not None], default=None)
         for _ in range(_RUNS_IN_TURN_MAX):
-            outcome = await self._carry_out(task, until, _ALONE_S if len(runs) == 1 else _TOGETHER_S)
+            outcome = await self._carry_out(task, until, _ALONE_S if len(parts) == 1 else _TOGETHER_S)
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
@@ -180,16 +180,19 @@ class Runner:
                 run.answered(answer, revision)
         else:
             assert isinstance(done, Done)
-            for run, reply in zip(runs, done.replies, strict=True):
-                run.answered(reply, revision)
+            replies = iter(done.replies)
+            for run in runs:
+                run.answered(b"".join([next(replies) for _ in run.parts]), revision)
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
         """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
-        if len(runs) == 1:
+        if len(runs) == len(runs[0].parts) == 1:
             runs[0].answered(reply, revision)
             return
         for run in runs:
             run.runs_alone = True
+            if run.pipeline is not None:
+                run.pipeline.put_back()
         self._again(runs)
 
     def _records(self, watched: Iterable[WatchedKey]) -> list[bytes]:

@@ -25,12 +25,13 @@ class Gateways:
 
     def __init__(self, chance: Random) -> None:
         self._chance = chance
-        self._by_client: dict[Client, OwnGateway] = {}
+        self._by_client: dict[tuple[Client, int], OwnGateway] = {}
 
-    def of(self, kv: Client) -> OwnGateway:
-        gateway = self._by_client.get(kv)
+    def of(self, kv: Client, number: int = 0) -> OwnGateway:
+        """Return the gateway of a client, or with another `number` a further one."""
+        gateway = self._by_client.get((kv, number))
         if gateway is None:
-            gateway = self._by_client[kv] = OwnGateway(kv, self._chance)
+            gateway = self._by_client[kv, number] = OwnGateway(kv, self._chance)
         return gateway
 
 

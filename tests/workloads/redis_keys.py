@@ -28,6 +28,7 @@ OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
 # The programs that use a gateway at the same time. Their commands travel together.
 TOGETHER_MAX = 5
 _PAUSE_S = 0.01
+_BOTH = (True, False)
 # Runs the commands that it gets, each of them as a list of its words.
 SCRIPT = b"""
 local replies = {}
@@ -94,7 +95,12 @@ class RedisKeysWorkload:
             with gateway.connected() as redis:
                 await act(redis, worker, group, chance)
 
-        if chance.random() < 0.2:
+        kind = chance.random()
+        if kind > 0.8:
+            gateways = [gateway, self._gateways.of(kv, 1)]
+            await all_ended(self._contend(one, worker, group, chance, by_script=by) for one in gateways for by in _BOTH)
+            return
+        if kind < 0.2:
             acts = [self._come_and_go, *[partial(self._change_watched, read=(b"GET", b"s"))] * 2]
         else:
             acts = [self._step] * chance.randint(1, TOGETHER_MAX)
@@ -116,6 +122,20 @@ class RedisKeysWorkload:
             await self._run_script(redis, worker, group, ((b"LPOP", b"l"), self._push(1)), chance)
         else:
             await self._run_script(redis, worker, group, self._commands(chance), chance)
+
+    async def _contend(
+        self, gateway: OwnGateway, worker: int, group: _Group, chance: Random, *, by_script: bool
+    ) -> None:
+        """Change the list a few times without a pause. Scripts take turns then, and the leader defers the writes."""
+        with gateway.connected() as redis:
+            for _ in range(3):
+                if group.is_worn_out:
+                    return
+                if by_script:
+                    scripts = [((b"LPOP", b"l"), (b"INCRBY", b"n", b"1"))] * chance.choice((1, 1, 2))
+                    await all_ended(self._run_script(redis, worker, group, one, chance) for one in scripts)
+                else:
+                    await self._run_plain(redis, worker, group, [(b"RPUSH", b"l", b"v%d" % next(self._values))])
 
     async def finish(self, kv: Client) -> None:
         gateway = self._gateways.of(kv)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from kvstore.gateway.commands.scripts import run_code
 from kvstore.gateway.connection import Connection, handler
-from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.libraries import Library, packed, unpacked
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.matching import fitting
@@ -21,12 +21,9 @@ from kvstore.redis.reply import Members, Reply
 @handler("FCALL_RO", -3)
 def call_function(connection: Connection, args: Command) -> None:
     keys: Command = []
-    with suppress(CommandError):  # the script_run returns this error, if it finds the function
+    with suppress(CommandError):  # the sandbox returns this error, if it finds the function
         keys = list(keys_of(args))
-    script_run = ScriptRun(
-        connection.database, connection.protocol, [args], keys, connection.answer_at, connection.until
-    )
-    connection.run_in_sandbox(script_run)
+    run_code(connection, args, keys)
 
 
 @handler("FUNCTION", -2, subcommands="DELETE DUMP FLUSH KILL LIST LOAD RESTORE STATS")

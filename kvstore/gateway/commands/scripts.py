@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runs import NO_SCRIPT, keys_of
-from kvstore.gateway.texts import BY_SHA, with_texts
+from kvstore.gateway.runs import EVAL, NO_SCRIPT, Part, keys_of
+from kvstore.gateway.store import NO_REVISION
+from kvstore.gateway.texts import BY_SHA, RUN_LUA, Texts, with_texts
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import error
 
@@ -19,28 +20,78 @@ from kvstore.redis.reply import error
 @handler("EVALSHA_RO", -3)
 def run_script(connection: Connection, args: Command) -> bytes | None:
     keys, texts = keys_of(args), connection.backend.texts
+    if (command := _with_known_text(texts, args)) is not None:
+        run_code(connection, command, keys)
+        return None
 
-    def run(commands: Sequence[Command]) -> None:
-        database, protocol, until = connection.database, connection.protocol, connection.until
-        connection.run_in_sandbox(ScriptRun(database, protocol, commands, keys, connection.answer_at, until))
+    async def find() -> None:
+        (command,) = await with_texts(texts, [args])
+        if command == args:
+            raise CommandError(NO_SCRIPT)
+        run_code(connection, command, keys)
 
-    name = BY_SHA.get(args[0].upper())
-    if name is None:
-        texts.remember(args[1])
-        run([args])
-    elif (text := texts.known(args[1])) is not None:
-        run([[name, text, *args[2:]]])
-    else:
-
-        async def find() -> bytes | None:
-            commands = await with_texts(texts, [args])
-            if commands == [args]:
-                raise CommandError(NO_SCRIPT)
-            run(commands)
-            return None
-
-        connection.work(find())
+    connection.work(find())
     return None
+
+
+def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) -> None:
+    """Run a script or function, together with those that follow it in the client's pipeline, and answer."""
+    pipeline = _Pipeline(connection)
+    connection.run_in_sandbox(
+        ScriptRun(
+            connection.database,
+            connection.protocol,
+            [command],
+            keys,
+            pipeline.answered,
+            connection.until,
+            pipeline=pipeline,
+        )
+    )
+
+
+class _Pipeline:
+    """A `Pipeline` (`contention.py`): the scripts and functions that follow the one that a connection runs now."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.parts: list[Part] = []
+
+    def join(self, most: int) -> None:
+        self.parts += self._connection.join(most, self._part_of)
+
+    def put_back(self) -> None:
+        self._connection.put_back()
+        self.parts = []
+
+    def answered(self, answer: bytes, revision: int) -> None:
+        if revision == NO_REVISION:  # the same error for each of them
+            self._connection.answer(self._connection.told(answer) * (1 + len(self.parts)))
+        else:
+            self._connection.answer_at(answer, revision)
+
+    def _part_of(self, args: Command) -> Part | None:
+        """Return a command as a sandbox gets it, or None if it has to run by itself."""
+        connection = self._connection
+        if args[0].upper() not in RUN_LUA:
+            return None
+        try:
+            keys = keys_of(args)
+        except CommandError:
+            return None
+        command = _with_known_text(connection.backend.texts, args)
+        return None if command is None else Part(connection.database, connection.protocol, [command], keys)
+
+
+def _with_known_text(texts: Texts, args: Command) -> Command | None:
+    """Return a call with the text of its script in the place of the SHA-1, or None if the gateway has no such text."""
+    name = args[0].upper()
+    if name in BY_SHA:
+        text = texts.known(args[1])
+        return None if text is None else [BY_SHA[name], text, *args[2:]]
+    if name in EVAL:
+        texts.remember(args[1])
+    return args
 
 
 @handler("SCRIPT", -2, subcommands="EXISTS FLUSH KILL LOAD")

@@ -117,6 +117,20 @@ def test_gateways_share_a_key_evenly_and_keep_their_batches(world: World) -> Non
     assert world.done.total() >= 6 * (world.cluster.nodes["n1"].machine.revision - revision)
 
 
+def test_the_scripts_of_a_pipeline_take_effect_together_and_in_order(world: World) -> None:
+    own, machine = world.gateway(), world.cluster.nodes["n1"].machine
+    world.cluster.do(world.ask(own, OTHER))
+    revision = machine.revision
+    with own.connected() as redis:
+        assert world.cluster.do(redis.run(*[OTHER] * 100, (b"GET", b"other"))) == [*range(2, 102), b"101"]
+        assert machine.revision == revision + 2
+        # The store would refuse the second script, and the gateway cannot run the last two with the others.
+        refused = (b"EVAL", b"redis.call('INCR', 'other'); redis.call('PUBLISH', 'c', string.rep('x', 2^20))", b"0")
+        wrong = (b"EVAL", b"return 1", b"5"), (b"EVALSHA", b"0" * 40, b"0")
+        replies = world.cluster.do(redis.run(OTHER, refused, OTHER, OTHER, *wrong, OTHER))
+    assert [reply if isinstance(reply, int) else None for reply in replies] == [102, None, 103, 104, None, None, 105]
+
+
 def test_a_turn_does_not_let_a_script_disturb_the_turn_for_another_key(world: World) -> None:
     own, other = world.gateway(), world.gateway()
     for _ in range(2):
