@@ -43,7 +43,8 @@ class RedisClock:
         if bounds is None or self._applied is None:
             return None
         now_ms = max(bounds.low_ms, self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1)  # 1: rounding
-        return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX else None
+        # If the leader was in doubt as well, the log would not know better.
+        return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX or not self._applied.is_sure else None
 
     def _steady_ms(self) -> int:
         """Return the reading of a clock that is never faster than real time."""

@@ -61,12 +61,12 @@ NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys u
 class Moment(Struct, frozen=True):
     """The time at which blocks run, and what they may do.
 
-    - `now_ms`: Redis time, or what it would be now.
+    - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
     - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
     """
 
-    now_ms: int
+    now_ms: int | None
     committed: RedisTime
     seed: int
     writes: bool
@@ -159,6 +159,8 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
     if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
         return b""
     records = _Records(view)
+    if moment.now_ms is None:
+        raise TimeNotCommitted
     time = moment.committed
     now_ms, committed_ms, seed = moment.now_ms, time.now_ms, moment.seed or view.revision
     if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):

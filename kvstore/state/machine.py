@@ -55,7 +55,6 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
-from kvstore.redis.answers import NEEDS_LOG
 from kvstore.state import layout, txn
 from kvstore.state.access import Access, AccessRequest
 from kvstore.state.backup_notes import BackupNotes
@@ -595,17 +594,15 @@ class Machine:
 
     def run_commands(self, request: RunCommands, actor: int, now_ms: int | None) -> bytes:
         """Return the encoded result of Redis commands that change nothing. It may be a refusal. `now_ms` is what
-        Redis time would be now. If it is None, all blocks are sent to the log. Raises `StorageFailed`."""
+        Redis time would be now. If it is None, the commands are sent to the log. Raises `StorageFailed`."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
         if not rights.uses_redis:  # also for commands without keys: a gateway learns from them who may run scripts
             return _FORBIDDEN
         self._reads += 1
-        if now_ms is None:
-            return codec.encode_result(model.CommandsResult(self.revision, (NEEDS_LOG,) * len(request.blocks)))
         committed = self._position.redis_time or of_log_time(self._position.log_time_ms)
-        moment = Moment(max(now_ms, committed.now_ms), committed, self._reads, writes=False)
+        moment = Moment(None if now_ms is None else max(now_ms, committed.now_ms), committed, self._reads, writes=False)
         return run_reads(self._read_view(), request, rights, moment)
 
     def begin_export(self) -> Export:

@@ -8,9 +8,13 @@ from kvstore.redis import copies
 from kvstore.redis.database import Database
 from kvstore.state import commands
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
+from tests.simulation.faults.nemesis import FAULTS
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
+
+# Among all kinds of fault, a wrong clock is rare.
+_OTHER_FAULTS = tuple(kind for kind in FAULTS if kind not in ("clock jump", "hand over", "kill", "restart"))
 
 
 @mutant("X18a")
@@ -67,13 +71,13 @@ def waiting_clients_miss_a_change(patches: Patches) -> None:
     patches.rewrite(Watches, "add", ("self._watch(key, watched, revision + 1,", "self._watch(key, watched, 0,"))
 
 
-@mutant("X18j")
+@mutant("X18j", without=_OTHER_FAULTS)
 def one_clock_sets_redis_time(patches: Patches) -> None:
     """Redis time leaps to the latest clock that has answered, and not to the one that a majority confirms."""
     patches.rewrite(Clocks, "answered", ("for vote in votes)[-majority]", "for vote in votes)[-1]"))
 
 
-@mutant("X18k")
+@mutant("X18k", without=_OTHER_FAULTS)
 def one_clock_makes_redis_time_sure(patches: Patches) -> None:
     """A leader whose clock is behind takes that clock for the real time."""
     patches.rewrite(Clocks, "bounds", ("if high_ms - EQUAL_MS <= wall_ms <=", "if wall_ms <="))
