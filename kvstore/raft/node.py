@@ -72,6 +72,8 @@ APPLY_SLICE_S = 0.01
 # While entries keep coming, a follower applies them only this often, unless a read waits. Several entries in a row cost
 # far less than each alone, and fewer acknowledgements wait behind them. Its local reads may be this much older.
 APPLY_TOGETHER_S = 0.005
+# A `ClockReply` for this round says that the peer can answer from now on.
+_CONNECTED = messages.NUMBER_MAX - 1
 
 Done = Callable[[KvError | None], None]
 
@@ -80,8 +82,8 @@ class RaftNode:
     """One member of the cluster.
 
     - `machine`: the state machine. A snapshot install replaces everything in it, so do not keep parts of it.
-    - `on_leadership(leads)`, `on_applied()`, `on_peer_up()`, `on_fatal(error)`: callbacks that may be replaced.
-      `on_applied` is called after each turn that applied something, and after a snapshot was installed.
+    - `on_leadership(leads)`, `on_applied()`, `on_fatal(error)`: callbacks that may be replaced. `on_applied` is called
+      after each turn that applied something, and after a snapshot was installed.
     """
 
     def __init__(
@@ -99,7 +101,6 @@ class RaftNode:
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         self.on_applied: Callable[[], None] = lambda: None
-        self.on_peer_up: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
         self._wal: Wal
@@ -349,9 +350,12 @@ class RaftNode:
         clock = self._env.clock
         request = ClockRequest(self._engine.term, self._clocks.begin_round(clock.monotonic(), clock.wall_ms()))
         for member in self.members:
-            is_asked = member.voter and self._transport.connected(member.name)
-            if is_asked and self._roster.version_of(member.name, member.node_id) >= versions.WITH_REDIS_LOAD:
-                self._transport.send(member.name, messages.encode(request))
+            if member.voter and member.name != self.config.name:
+                self._send_clock(member.name, request)
+
+    def _send_clock(self, peer: str, message: ClockRequest | ClockReply) -> None:
+        if self._roster.version_of(peer, "") >= versions.WITH_REDIS_LOAD and self._refusal() is None:
+            self._transport.send(peer, messages.encode(message))
 
     def real_time(self) -> Bounds | None:
         """Return the bounds of the real time that the clocks of a majority confirm, or None if they are not known."""
@@ -402,7 +406,10 @@ class RaftNode:
 
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
-        self.on_peer_up()
+        # Each direction has its own connection. When both are open, both nodes have begun a round. So a node knows
+        # the clocks of its voters before they can elect it.
+        self._send_clock(name, ClockReply(self._engine.term, _CONNECTED, 0))
+        self.ask_clocks()
         self._replicas.up(name)
         self._wake()
 
@@ -471,10 +478,12 @@ class RaftNode:
                 self._limited_log.warning("malformed message", "malformed", sender=peer, error=str(error))
                 continue
             if type(message) is ClockRequest:
-                reply = ClockReply(self._engine.term, message.round, self._env.clock.wall_ms())
-                self._transport.send(peer, messages.encode(reply))
+                self._send_clock(peer, ClockReply(self._engine.term, message.round, self._env.clock.wall_ms()))
             elif type(message) is ClockReply:
-                self._clocks.answered(peer, message.round, message.wall_ms, now)
+                if message.round != _CONNECTED:
+                    self._clocks.answered(peer, message.round, message.wall_ms, now)
+                elif peer in self._roster.voters:
+                    self.ask_clocks()
             elif peer not in self._roster.voters and not self._roster.may_say(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
                 # If the peer has got its vote since it connected, its next handshake proves that.

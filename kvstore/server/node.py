@@ -749,9 +749,7 @@ class ServerNode:
         self._batcher.entry_version = max(self.machine.version, versions.OLDEST)
         raft.on_leadership = self._leadership_changed
         raft.on_applied = self._applied
-        raft.on_peer_up = raft.ask_clocks  # so a node knows the clocks of its voters before it can be elected
         raft.on_fatal = self._failed
-        raft.ask_clocks()
 
     def _redis_time_ms(self) -> int | None:
         if self.machine.version < versions.WITH_REDIS_LOAD:
