@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from kvstore.gateway.requests import Command
 from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey
 from kvstore.redis import elements
+from kvstore.redis.counts import NODE
 from kvstore.redis.database import Kind, decode_record, key_too_long
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.table import Large, members_of
@@ -90,6 +91,7 @@ class _Owner(NamedTuple):
 
     key: WatchedKey
     info: bytes
+    has_counts: bool
 
 
 class _Fetched:
@@ -256,7 +258,8 @@ class _Fetched:
             # The key was renamed. The members that came under its old name may be old, and that name is not watched.
             if prefix in self._owners:
                 raise Changed
-            self._owners[prefix] = _Owner(self.watched(key), stored.info if stored.kind == Kind.LIST else b"")
+            info = stored.info if stored.kind == Kind.LIST else b""
+            self._owners[prefix] = _Owner(self.watched(key), info, stored.body.counts is not None)
 
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
         """Note that these are all records of `[start, end)`."""
@@ -406,7 +409,10 @@ class Copy:
         if key.startswith(self._own):
             if not key.startswith(fetched.members) or key.startswith(self._made_here):
                 return  # such as the settings, which change nothing here
-            if info := fetched.owner(key).info:
+            owner = fetched.owner(key)
+            if owner.has_counts and key.startswith(NODE, fetched.prefix_bytes):  # a node of the index, so it is there
+                self._need(key)
+            elif info := owner.info:
                 first, end = elements.bounds(info)
                 row = key[: -len(first)]
                 if row + first <= key < row + end:  # an element of a list. Its neighbours will be next

@@ -33,7 +33,7 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.redis.view import View
 
 NODE = b"#"
-"""The names of nodes begin with this. They sort before the names of the members of a sorted set."""
+"""The names of nodes begin with this. They sort before the names of the members of sorted sets and lists."""
 # A bucket is split into buckets of this size when it has more than twice as many names. To read half a bucket then
 # takes about as long as the rest of a request.
 BUCKET_NAMES = 100
@@ -151,18 +151,20 @@ class Counts:
             return below_end - first.rank - first.count + _count(scan(start, first.end), first.count)
         return below_end - first.rank - _count(scan(first.start, start), first.count)
 
-    def seek(self, rank: int) -> tuple[bytes, int]:
-        """Return where to begin a scan for the name with this rank, and how many names come before it in that scan."""
+    def seek(self, rank: int) -> tuple[bytes, bytes, int]:
+        """Return the start and the end of the bucket that has this rank, and how many of its names come before it."""
         self._catch_up()
-        node = self._nodes[0]
+        node, end = self._nodes[0], self.end
         for _ in range(_HEIGHT_MAX):
             at = 0
             while at < len(node.counts) - 1 and rank >= node.counts[at]:
                 rank -= node.counts[at]
                 at += 1
             self._view.work.spend(1 + at // 8)
+            if at + 1 < len(node.starts):
+                end = node.starts[at + 1]
             if not node.children:
-                return node.starts[at], rank
+                return node.starts[at], end, rank
             node = self._node(node.children[at])
         raise _too_high()
 
@@ -271,10 +273,10 @@ class Counts:
 
     # --- splitting and saving -----------------------------------------------------------------------------------------
 
-    def fill(self, names: Sequence[bytes]) -> None:
-        """Count the sorted names of a new table."""
-        self._nodes[0].counts[0] = len(names)
-        self._divide(self._path(b""), names)
+    def fill(self, known: int, name_at: Callable[[int], bytes]) -> None:
+        """Split the one bucket of a new index without a scan. `name_at` returns the names with a rank below `known`."""
+        self._divide(self._path(b""), known, name_at)
+        self._large = [name_at(known - 1)]
 
     def save(self, allowance: Allowance, scan: Scan) -> Top:
         """Split buckets that are too large, write the changed nodes, and return the part for the key's record."""
@@ -312,18 +314,19 @@ class Counts:
             if allowance.read_bytes > _READ_BYTES_MAX:
                 break
         allowance.read += len(names)
-        self._divide(path, names)
+        self._divide(path, len(names), names.__getitem__)
         return self._bucket(self._path(names[-1]))
 
-    def _divide(self, path: _Path, names: Sequence[bytes]) -> None:
-        """Make several buckets of one. `names` are its first names, or all of them."""
+    def _divide(self, path: _Path, known: int, name_at: Callable[[int], bytes]) -> None:
+        """Make several buckets of one. `name_at` returns its first names, of which `known` can be asked for."""
         _, node, at = path[-1]
-        size = max(1, min(BUCKET_NAMES, len(names) - 1)) if len(names) < node.counts[at] else BUCKET_NAMES
-        cuts = range(size, len(names), size)
+        size = max(1, min(BUCKET_NAMES, known - 1)) if known < node.counts[at] else BUCKET_NAMES
+        cuts = range(size, known, size)
         starts = []
         for cut in cuts:
-            self._view.work.spend(3 + 4 * len(names[cut]) // _BYTES_PER_US)
-            starts.append(names[cut][: _common_bytes(names[cut - 1], names[cut]) + 1])
+            name = name_at(cut)
+            self._view.work.spend(3 + 4 * len(name) // _BYTES_PER_US)
+            starts.append(name[: _common_bytes(name_at(cut - 1), name) + 1])
         node.starts[at + 1 : at + 1] = starts
         node.counts[at : at + 1] = [size] * len(cuts) + [node.counts[at] - size * len(cuts)]
         for level in range(len(path) - 1, 0, -1):

@@ -50,8 +50,6 @@ REDIS_ROOT = b"redis/"
 """The keys of all records of a gateway begin with this."""
 # Records below the root that belong to no database.
 EXPIRY, MESSAGES, SETTINGS = b"*expiry/", b"*messages", b"*settings"
-SCORES_END = b"t"
-"""Half of the names of a sorted set come before this one (`scores.py`). They have an index of counts."""
 
 
 class Kind(IntEnum):
@@ -147,6 +145,11 @@ class Key:
         """Set the time at which the key expires. 0: never."""
         self.deadline_ms = deadline_ms
         self.is_changed = True
+
+
+COUNTED: dict[int, Callable[[Key], tuple[bytes, int]]] = {}
+"""The types whose tables get an index of counts, each added by its own module. The function returns the end of the
+names that are to be counted, and how many there are. An empty end means that this key needs no index."""
 
 
 class Shared:
@@ -478,8 +481,8 @@ class Database:
 
     def _stored_table(self, key: Key) -> dict[bytes, bytes] | Large:
         table, shared = key.table, self.shared
-        if key.kind == Kind.SORTED_SET and shared.rules >= versions.WITH_REDIS_LOAD:
-            return table.stored(shared.allowance, SCORES_END, table.count // 2)
+        if key.kind in COUNTED and shared.rules >= versions.WITH_REDIS_LOAD:
+            return table.stored(shared.allowance, *COUNTED[key.kind](key))
         return table.stored(shared.allowance)
 
     def _look_at(self, key: Key, time_ms: int) -> None:

@@ -13,8 +13,8 @@ room between two elements.
 - A push or a pop reads and writes its element by the position, and never searches. So a queue does not meet the records
   that it has deleted.
 - A list is even if each element is one step after the one before it. Then the position follows from the index. If
-  elements were removed or inserted in the middle, a search from the nearer end finds the index, as in Redis. Removed
-  ones no longer matter when pops have passed the gap.
+  elements were removed or inserted in the middle, a short list is searched from the nearer end, as in Redis. A long one
+  gets an index of counts (`counts.py`) then, and keeps it. Removed ones no longer matter when pops have passed the gap.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvstore.protocol import versions
-from kvstore.redis.database import Database, Key, Kind
+from kvstore.redis.database import COUNTED, Database, Key, Kind
 from kvstore.redis.table import ALWAYS_FEW
 
 # There is room for 2^47 pushes at each end, and for 16 insertions at one place before others have to move.
@@ -33,6 +33,10 @@ _EMPTY = ((1 << 63) + STEP, 1 << 63, False)
 _INFO = struct.Struct(">QQ?")
 # All names are between these.
 _BEFORE_ALL, _AFTER_ALL = b"$", b"\xfe"
+# Up to this length, a search from the nearer end takes at most a millisecond. So such a list needs no index of counts.
+SEARCHED_MAX = 1000
+# The buckets for this many elements of an even list are computed in about 100 ms.
+_COMPUTED_MAX = 2_000_000
 
 
 def _ends(key: Key) -> tuple[int, int, bool]:
@@ -113,7 +117,7 @@ def keep(db: Database, key: Key, start: int, stop: int) -> None:
         else:
             old_first, old_last, _ = _ends(key)
             table.remove(_name(old_first), first, start, (_BEFORE_ALL, first))
-            table.remove(last + b"\0", _name(old_last + 1), count - stop, (last + b"\0", _AFTER_ALL))
+            table.remove(last + b"\0", _name(old_last + 1), count - stop, (last + b"\0", _AFTER_ALL), stop - start)
         key.set_info(_INFO.pack(_position(first), _position(last), _ends(key)[2]))
 
 
@@ -123,6 +127,20 @@ def keep(db: Database, key: Key, start: int, stop: int) -> None:
 def _is_even(key: Key) -> bool:
     first, last, had_insertion = _ends(key)
     return not had_insertion and last - first == STEP * (key.table.count - 1)
+
+
+def _needs_counts(key: Key) -> bool:
+    return key.table.count > SEARCHED_MAX and not key.table.has_counts
+
+
+COUNTED[Kind.LIST] = lambda key: (_AFTER_ALL if _needs_counts(key) and not _is_even(key) else b"", key.table.count)
+
+
+def _prepare_for_gap(db: Database, key: Key) -> None:
+    """Give a long list its index just before it becomes uneven. Its names can still be computed, so none is read."""
+    if _needs_counts(key) and _is_even(key) and not key.table.is_small and db.shared.rules >= versions.WITH_REDIS_LOAD:
+        first, count = _ends(key)[0], key.table.count
+        key.table.begin_counts(_AFTER_ALL, count, min(count, _COMPUTED_MAX), lambda index: _name(first + STEP * index))
 
 
 def names(key: Key, start: int, stop: int) -> list[bytes]:
@@ -141,6 +159,8 @@ def members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
     if _is_even(key):
         first = _ends(key)[0]
         return key.table.scan(_name(first + STEP * start), _name(first + STEP * stop))
+    if (indexed := key.table.ranked(start, stop, count)) is not None:
+        return indexed
     if start <= count - stop:
         return islice(scan(key), start, stop)
     return reversed(list(islice(scan(key, reverse=True), count - stop, count - start)))
@@ -155,7 +175,7 @@ def scan(key: Key, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
     return key.table.scan(_name(first), _name(last + 1), reverse)
 
 
-def insert(key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
+def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
     """Put an element before or after the first one that equals `pivot`. Returns False if there is none."""
     left, found = b"", scan(key)
     for right, other in found:
@@ -169,6 +189,7 @@ def insert(key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
     if not left or not right:
         push(key, [element], is_left=not left)
         return True
+    _prepare_for_gap(db, key)
     low, high = _position(left), _position(right)
     at, step = (low + high + 1) // 2, 1
     if high - low == 1 and key.table.get(_name(low - 1)) is None:
@@ -187,13 +208,15 @@ def insert(key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
     return True
 
 
-def remove(key: Key, element: bytes, count: int) -> int:
+def remove(db: Database, key: Key, element: bytes, count: int) -> int:
     """Remove the first `count` elements that equal this one, or the last ones if `count` is negative. 0: all of them.
 
     Returns how many were removed.
     """
     equal = (name for name, other in scan(key, reverse=count < 0) if other == element)
     found = list(islice(equal, min(abs(count) or key.table.count, key.table.count)))
+    if any(_position(name) not in _ends(key)[:2] for name in found[:3]):
+        _prepare_for_gap(db, key)
     for name in found:
         key.table.delete(name)
     if found and key.table.count:

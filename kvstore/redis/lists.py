@@ -290,7 +290,7 @@ def linsert(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.LIST)
     if key is None:
         return 0
-    if not insert(key, args[2], args[3], is_before=side == b"BEFORE"):
+    if not insert(db, key, args[2], args[3], is_before=side == b"BEFORE"):
         return -1
     db.notify("l", "linsert", args[0])
     return key.table.count
@@ -300,7 +300,7 @@ def linsert(db: Database, args: Args) -> Reply:
 def lrem(db: Database, args: Args) -> Reply:
     count = integer(args[1])
     key = db.find(args[0], Kind.LIST)
-    removed = 0 if key is None else remove(key, args[2], count)
+    removed = 0 if key is None else remove(db, key, args[2], count)
     if removed:
         db.notify("l", "lrem", args[0])
     return removed

@@ -34,7 +34,7 @@ from itertools import islice
 
 from kvstore.protocol import versions
 from kvstore.redis.cuts import Linked
-from kvstore.redis.database import SCORES_END, Database, Key, Kind
+from kvstore.redis.database import COUNTED, Database, Key, Kind
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import real
 from kvstore.work import paced
@@ -43,7 +43,7 @@ Scored = tuple[bytes, bytes]
 """A member and its packed score."""
 
 # The names of members begin where those with a score end.
-SCORE, MEMBER = b"s", SCORES_END
+SCORE, MEMBER = b"s", b"t"
 SCORE_BYTES = 8
 _MEMBER_AT = 9  # in a name with a score
 _SIGN, _ALL = 1 << 63, (1 << 64) - 1
@@ -82,6 +82,9 @@ def unpack(packed: bytes) -> float:
 def count(key: Key | None) -> int:
     """Return how many members a sorted set has."""
     return 0 if key is None else key.table.count // 2
+
+
+COUNTED[Kind.SORTED_SET] = lambda key: (MEMBER, count(key))
 
 
 def is_stale(key: Key, member: bytes, value: bytes) -> bool:

@@ -312,6 +312,13 @@ class Table:
         """Whether the table has an index of counts."""
         return self._counts is not None
 
+    def begin_counts(self, end: bytes, count: int, known: int, name_at: Callable[[int], bytes]) -> None:
+        """Give a large table an index of its `count` names before `end`. `name_at` returns the ends of the record keys
+        for the ranks below `known`. The rest is read later, in steps."""
+        self._counts = Counts(self._view, self._prefix, new_top(end, count))
+        if known:
+            self._counts.fill(known, name_at)
+
     def count_between(self, start: bytes, end: bytes) -> int:
         """Return how many names are in `[start, end)`. Without an index for them, this takes as long as to read all."""
         if self._members is not None:
@@ -330,18 +337,19 @@ class Table:
         nearer = min(start, size - stop)
         if self._counts is None or nearer <= counts.BUCKET_NAMES:
             return None
-        first, skipped = self._counts.seek(start)
+        first, _, skipped = self._counts.seek(start)
         if skipped >= nearer:  # a bucket may be very large while the index is being built
             return None
-        found = islice(self._bucket(first, self._counts.end), skipped, skipped + stop - start)
+        _, last, _ = self._counts.seek(stop - 1)  # a script gets the whole range, and not only what is read of it
+        found = islice(self._bucket(first, last), skipped, skipped + stop - start)
         return (member_of(place, value) for place, value in found)
 
     def _near_rank(self, rank: int) -> tuple[bytes, bytes]:
         """Return the member with this rank. While the index is being built, it may be another one of its bucket."""
         assert self._counts is not None
-        first, skipped = self._counts.seek(rank)
+        first, last, skipped = self._counts.seek(rank)
         skipped %= 2 * counts.BUCKET_NAMES
-        return member_of(*next(islice(self._bucket(first, self._counts.end), skipped, None)))
+        return member_of(*next(islice(self._bucket(first, last), skipped, None)))
 
     def uncount(self, start: int, stop: int) -> None:
         """Take the names with a rank in `[start, stop)` out of the index, before they go without `delete`."""
@@ -378,10 +386,14 @@ class Table:
                 return None
         return found
 
-    def remove(self, start: bytes, end: bytes, count: int, around: tuple[bytes, bytes] | None = None) -> None:
-        """Remove the `count` members with names in `[start, end)`, in the better way. `around` is for `cut`."""
+    def remove(
+        self, start: bytes, end: bytes, count: int, around: tuple[bytes, bytes] | None = None, rank: int = 0
+    ) -> None:
+        """Remove the `count` members with names in `[start, end)`, in the better way. `around` is for `cut`. A table
+        with an index needs the `rank` of the first one."""
         run = None if self.are_many(count) else self.few(islice(self.scan(start, end), count))
         if run is None:
+            self.uncount(rank, rank + count)
             self.cut(start, end, count, around or (start, end))
         for name, _ in run or ():
             self.delete(name)
@@ -450,11 +462,8 @@ class Table:
             self._members = None
             self._low = min(map(place_of, paced(members, 1)))
         if counted_end and self._counts is None:
-            self._counts = Counts(self._view, self._prefix, new_top(counted_end, counted))
-            if members is not None:
-                self._counts.fill(
-                    self._view.work.sorted(place_of(name) for name in paced(members, 1) if name < counted_end)
-                )
+            places = self._view.work.sorted(place_of(name) for name in paced(members or (), 1) if name < counted_end)
+            self.begin_counts(counted_end, counted, len(places), places.__getitem__)
         if self._counts is None and self._cuts is None:  # the same bytes as before version 10
             return cast(Large, (self._id, self.count, self._low))
         top = None if self._counts is None else self._counts.save(allowance, self._bucket)

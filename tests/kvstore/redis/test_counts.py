@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from random import Random
 
 import pytest
 
 from kvstore.protocol import model as limits
 from kvstore.protocol import versions
-from kvstore.redis import counts, table
+from kvstore.redis import counts, elements, table
 from kvstore.redis.database import GARBAGE, Shared, decode_record
 from kvstore.redis.reply import encode
 from kvstore.redis.run import run_all
@@ -177,3 +178,41 @@ def test_a_write_is_not_refused_for_the_buckets_that_it_fills(monkeypatch: pytes
         node.run(block(f"ZADD {key} " + " ".join(f"1 a{number}" for number in range(100))))
     assert node.run(block(*[f"ZADD {key} 2 b 2 c" for key in keys])) == [b":2\r\n" * len(keys)]
     assert node.look(block(f"ZRANK {keys[0]} c", f"ZRANK {keys[-1]} c")) == [b":201\r\n" * 2]
+
+
+@pytest.mark.usefixtures("small_nodes")
+@pytest.mark.parametrize("first_size", [3, 150])
+def test_an_uneven_list_has_the_indexes_of_a_python_list(first_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(elements, "SEARCHED_MAX", 10)
+    monkeypatch.setattr(elements, "_COMPUTED_MAX", 100)
+    monkeypatch.setattr(table, "DELETED_MAX", 8)
+    chance, store, fresh = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
+    model = list(islice(fresh, first_size))
+    store.run(words("RPUSH", "z", *model))
+    for turn in range(150):
+        at, new = chance.randrange(1, len(model) - 1), list(islice(fresh, chance.choice([1, 30])))
+        left, right = (chance.choice([0, 1, len(model) // 4]) for _ in range(2))
+        command, model = [
+            (words("LINSERT", "z", "BEFORE", model[at], new[0]), [*model[:at], new[0], *model[at:]]),
+            (words("RPUSH", "z", *new), model + new),
+            (words("LPUSH", "z", *new), new[::-1] + model),
+            (words("LSET", "z", at, new[0]), [*model[:at], new[0], *model[at + 1 :]]),
+            (words("LREM", "z", 1, model[at]), model[:at] + model[at + 1 :]),
+            (words("LTRIM", "z", left, -1 - right), model[left : len(model) - right]),
+            (words("LPOP", "z"), model[1:]),
+        ][chance.randrange(7 if len(model) > 20 else 4) if turn else 0]
+        at = chance.randrange(len(model))
+        asked = [words("LINDEX", "z", at), words("LRANGE", "z", at, at + 5)]
+        assert store.run(command, *asked)[1:] == store.run(*asked) == [encode(model[at]), encode(model[at : at + 6])]
+        sweep_and_check(store)
+    assert top_of(store) is not None
+
+
+def test_a_long_list_gets_its_whole_index_with_its_first_gap() -> None:
+    store = Store()
+    store.view = CountingView()
+    store.run(words("RPUSH", "z", *range(10_000)))
+    store.run(words("LREM", "z", 1, 0))
+    assert top_of(store) is None
+    store.run(words("LREM", "z", 1, 5))
+    assert work_us(store, words("LINDEX", "z", 5_000)) < 700

@@ -36,6 +36,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.storage_failure import StorageFailure
 from kvstore.redis import counts as redis_counts
+from kvstore.redis import elements as redis_elements
 from kvstore.redis import table as redis_table
 from kvstore.server import batcher, identity
 from kvstore.server import watch as watch_hub
@@ -152,6 +153,7 @@ def _small_limits(chance: Random) -> Iterator[None]:
         # Their indexes of counts soon have several levels.
         (redis_counts, "BUCKET_NAMES", 1),
         (redis_counts, "CHILDREN_MAX", 3),
+        (redis_elements, "SEARCHED_MAX", 4),
     ]
     before = [(module, name, getattr(module, name)) for module, name, _ in values]
     try:
