@@ -11,7 +11,7 @@ from kvstore.gateway.lua import Scripts
 from kvstore.gateway.runs import Done, Failed, Outcome, Part, Question, Run, Stale, carry_out
 from kvstore.protocol import versions
 from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
-from kvstore.redis import answers
+from kvstore.redis import answers, counts
 from kvstore.redis import table as tables
 from kvstore.state.access import NODE
 from tests.kvstore.gateway.test_like_redis import IN_ANY_ORDER, Chance
@@ -200,3 +200,12 @@ def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: 
         done = box.done(Part(0, 3, commands, chance.sample([b"list", b"list:2", b"zset", b"hash", b"stream"], 3)))
         direct = box.node.run(Block(0, 3, tuple(map(tuple, commands)), done.watched))
         assert done.replies == direct, commands
+
+
+def test_a_rank_needs_one_request_for_each_level_of_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(counts, "BUCKET_NAMES", 4)
+    monkeypatch.setattr(counts, "CHILDREN_MAX", 8)
+    box = Sandbox(f"ZADD z {numbers(2048, '{0} m{0}')}")
+    done = box.done(script("return {call('ZCOUNT', KEYS[1], 1002, 'inf'), call('ZRANGE', KEYS[1], 1003, 1003)}", "z"))
+    assert done.replies == [b"*2\r\n:1046\r\n*1\r\n$5\r\nm1003\r\n"]
+    assert box.requests <= 8
