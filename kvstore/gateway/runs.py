@@ -37,6 +37,7 @@ EVAL = {b"EVAL": False, b"EVAL_RO": True}
 """The commands that bring the text of a script, and whether they only read."""
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
 _RUN_CODE = frozenset({*EVAL, *CALL_FUNCTIONS})
+_WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
 
@@ -275,15 +276,17 @@ class _Runner:
     def _call(self, shared: Shared, args: Command) -> Reply:
         """Run a command on the copy. If it writes, note it for the store."""
         self._copy.check_old_guesses()
-        number, place = shared.selected.number, WITH_CURSOR.get(args[0].upper())
-        if place is None or len(args) <= place:
+        name, number = args[0].upper(), shared.selected.number
+        writes = name in _WRITES
+        if writes:
+            shared.rewind_random()  # the store does not run the reads, so SPOP would take another member there
+        if name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
             reply = run_one(shared, args)
         else:
             reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
             if isinstance(reply, list):
                 reply[0] = self._ask(Question("number", [reply[0]]))
-        command = COMMANDS.get(args[0].upper())
-        if command is not None and command.writes and not isinstance(reply, CommandError):
+        if writes and not isinstance(reply, CommandError):
             if self._selected != number:
                 self._selected = number
                 self._commands.append((b"SELECT", b"%d" % number))

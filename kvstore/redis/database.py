@@ -223,6 +223,10 @@ class Shared:
         self.seed += 1
         self._chance = None
 
+    def rewind_random(self) -> None:
+        """Begin the random numbers again, as if no command had taken any since the last one that writes."""
+        self._chance = None
+
     @property
     def events(self) -> str:
         """The letters of the events that are published: Redis's `notify-keyspace-events`."""

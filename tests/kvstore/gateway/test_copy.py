@@ -144,6 +144,13 @@ def test_a_hint_for_a_forbidden_key_does_no_harm() -> None:
     assert box.done(script(text, "a")).replies == [b"$1\r\n1\r\n"]
 
 
+def test_the_store_pops_the_random_member_that_the_script_has_got() -> None:
+    box = Sandbox(f"SADD s {numbers(100)}")
+    done = box.done(script("call('SRANDMEMBER', 's') return call('SPOP', 's') + 0"))
+    box.commit(done)
+    assert box.node.look(block(f"SISMEMBER s {int(done.replies[0][1:])}", "SCARD s")) == [b":0\r\n:99\r\n"]
+
+
 def test_a_guess_is_watched_like_a_read() -> None:
     box = Sandbox("PING")
     done = box.done(script("return call('SETNX', 'a', 1)"))
