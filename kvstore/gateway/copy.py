@@ -347,7 +347,7 @@ class Copy:
         if key in self._changes:
             return self._changes[key]
         fetched = self._fetched
-        if not fetched.knows(key):
+        if key not in fetched.records and not fetched.knows(key):
             self._miss(key)
         record = fetched.records.get(key)
         if not key.startswith(self._own):

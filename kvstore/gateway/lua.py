@@ -297,8 +297,13 @@ class Scripts:
             reply = self._reply_to(args) if used < self._memory_bytes_max else CommandError("ERR not enough memory")
             if type(reply) is int:
                 return reply
-            if type(reply) is bytes and not is_full:
-                return reply
+            if not is_full:
+                if type(reply) is bytes:
+                    return reply
+                if type(reply) is str:
+                    return None, None, reply.encode()
+            if reply is None and self._protocol == 2:
+                return False
             self._lua.set_max_memory(0)
             value = error = status = None
             if type(reply) is str:
@@ -320,7 +325,7 @@ class Scripts:
         if self._failure is not None:  # the script has caught the error that was to stop it
             raise self._failure
         command = self._commands.get(args[0]) or self._commands.get(args[0].upper())
-        if command is None or not command.takes(args):
+        if command is None or not (len(args) == command.count or 0 < -command.count <= len(args)):
             return _refusal(args)
         if command.writes and not self._may_write:
             return CommandError("ERR Write commands are not allowed from read-only scripts.")

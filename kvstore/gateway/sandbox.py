@@ -12,6 +12,7 @@ has a share of the sandboxes (`kvstore/shares.py`).
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import resource
 import signal
@@ -292,6 +293,7 @@ def _serve() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     scripts, hints = Scripts(), Hints()
     texts: list[bytes] = []
+    gc.freeze()  # otherwise each search for garbage would pass all modules
     with socket.socket(fileno=0) as gateway:
         try:
             _send(gateway, b"")

@@ -63,6 +63,10 @@ class Kind(IntEnum):
     STREAM = 6
 
 
+# Keys of other types go when they have lost their last member.
+_WITHOUT_MEMBERS = frozenset({Kind.STRING.value, Kind.STREAM.value})
+
+
 class Stored(Struct, array_like=True, frozen=True, gc=False):
     """The record of a key.
 
@@ -124,11 +128,6 @@ class Key:
         self.is_stored = False  # there is a record for it
         self.is_changed = False
         self.is_new = False  # there was no key with this name, and nobody has been told yet that there is one
-
-    @property
-    def is_empty(self) -> bool:
-        """True if the key has lost its last member, so it has to go. Only a stream may be empty."""
-        return self.kind not in (Kind.STRING, Kind.STREAM) and not self.table.count
 
     def set_value(self, value: bytes) -> None:
         """Set the value of a string. Raises `CommandError` if it is too long."""
@@ -297,10 +296,11 @@ class Database:
     def find(self, name: bytes, kind: int = 0) -> Key | None:
         """Return the key, or None. With `kind`, it must be of this type. Raises `CommandError(WRONGTYPE)`."""
         self._work.spend(2 + len(name) // _KEPT_BYTES_PER_US)
-        try:
+        if name in self._keys:
             key = self._keys[name]
-        except KeyError:
-            key = self._keys[name] = self._load(name)
+        else:
+            record = self.shared.view.get(self.prefix + name)
+            key = self._keys[name] = None if record is None else self._key_of(name, record)
         if key is None:
             return None
         if key.deadline_ms and key.deadline_ms <= self.now_ms:
@@ -380,10 +380,6 @@ class Database:
         self._used.append(key)
         return key
 
-    def _load(self, name: bytes) -> Key | None:
-        record = self.shared.view.get(self.prefix + name)
-        return None if record is None else self._key_of(name, record)
-
     def _key_of(self, name: bytes, record: bytes) -> Key:
         stored = decode_record(record)
         body = stored.body
@@ -453,7 +449,7 @@ class Database:
                 self._work.spend(size_bytes // _COPIED_BYTES_PER_US)
                 self.shared.view.spend(size_bytes // _COPIED_BYTES_PER_STEP, max(0, size_bytes - key.counted_bytes))
                 key.counted_bytes = size_bytes
-            if key.is_empty and self._keys.get(key.name) is key:
+            if not key.table.count and key.kind not in _WITHOUT_MEMBERS and self._keys.get(key.name) is key:
                 was_there = key.is_stored or key.table.is_changed
                 self.remove(key)
                 if was_there:
@@ -526,6 +522,22 @@ class Database:
         if key is not None and key.is_new:
             key.is_new = False
             self.notify("n", "new", name)
+
+
+class _Timed(Struct, array_like=True, gc=False):
+    """The beginning of `Stored`, with a body that is skipped."""
+
+    kind: int
+    body: msgspec.Raw
+    deadline_ms: int = 0
+
+
+_decode_timed = msgspec.msgpack.Decoder(_Timed).decode
+
+
+def deadline_in(record: bytes) -> int:
+    """Return the earliest time in ms at which the key with this record may expire. 0: never."""
+    return _decode_timed(record).deadline_ms
 
 
 def key_too_long() -> CommandError:

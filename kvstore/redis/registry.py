@@ -21,7 +21,7 @@ Run = Callable[[Database, Args], Reply]
 Waits = Callable[[Args], "float | None"]
 
 # Fewer arguments are counted all at once. Each takes this time to read, if it is a number or an option.
-_FEW_ARGS, _ARG_US = 512, 2
+FEW_ARGS, ARG_US = 512, 2
 
 
 class _ManyArgs(Sequence[bytes]):
@@ -37,7 +37,7 @@ class _ManyArgs(Sequence[bytes]):
         return len(self._args)
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._work.each(self._args, _ARG_US))
+        return iter(self._work.each(self._args, ARG_US))
 
     @overload
     def __getitem__(self, at: int) -> bytes: ...
@@ -50,15 +50,15 @@ class _ManyArgs(Sequence[bytes]):
             part = self._args[at]
             self._work.spend(len(part) // 64)
             return counted(part, self._work)
-        self._work.spend(_ARG_US)
+        self._work.spend(ARG_US)
         return self._args[at]
 
 
 def counted(args: Args, work: Work) -> Args:
     """Return arguments whose use counts as work. Raises `TooMuchWork`."""
-    if len(args) > _FEW_ARGS:
+    if len(args) > FEW_ARGS:
         return _ManyArgs(args, work)
-    work.spend(_ARG_US * len(args))
+    work.spend(ARG_US * len(args))
     return args
 
 

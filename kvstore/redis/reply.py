@@ -138,6 +138,10 @@ def _add_all(parts: bytearray, replies: Sequence[Any], protocol: int, bytes_max:
     for reply in replies if len(replies) < _FEW_REPLIES else paced(replies, 2):
         if type(reply) is bytes:
             parts.extend(b"$%d\r\n%b\r\n" % (len(reply), reply))
+        elif type(reply) is int:
+            parts.extend(b":%d\r\n" % reply)
+        elif reply is None:
+            parts.extend(b"_\r\n" if protocol == 3 else b"$-1\r\n")
         else:
             _add(parts, reply, protocol, bytes_max)
         if len(parts) > bytes_max:

@@ -28,7 +28,7 @@ from kvstore.redis import (  # noqa: F401  # they add commands
 )
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
-from kvstore.redis.registry import COMMANDS, Args, Command, counted
+from kvstore.redis.registry import ARG_US, COMMANDS, FEW_ARGS, Args, Command, counted
 from kvstore.redis.reply import Reply
 
 _SHOWN_BYTES_MAX = 128
@@ -62,11 +62,22 @@ def run_one(shared: Shared, args: Args) -> Reply:
     """Run a command on the selected database, and return its reply. An error of the command is a reply as well."""
     database, work = shared.selected, shared.view.work
     try:
-        work.spend(_COMMAND_US)
-        found = find(args, shared.rules)
-        if found.writes and not shared.writes:
-            raise RequestRefused(f"ERR {found.name} writes, and this is a read")
-        reply = found.run(database, counted(args[1:], work))
+        found, count = COMMANDS.get(args[0]), len(args)
+        # Most commands pass this test. It saves the calls of the other branch, and counts the same work.
+        if (
+            found is not None
+            and (count == found.count or 0 < -found.count <= count <= FEW_ARGS)
+            and (shared.writes or not found.writes)
+            and not found.since
+        ):
+            work.spend(_COMMAND_US + ARG_US * (count - 1))
+            reply = found.run(database, args[1:])
+        else:
+            work.spend(_COMMAND_US)
+            found = find(args, shared.rules)
+            if found.writes and not shared.writes:
+                raise RequestRefused(f"ERR {found.name} writes, and this is a read")
+            reply = found.run(database, counted(args[1:], work))
     except CommandError as error:
         reply = error
     else:

@@ -64,9 +64,9 @@ def zadd(db: Database, args: Args) -> Reply:
     scores, members = args[at::2], args[at + 1 :: 2]
     if not scores or len(scores) != len(members):
         raise syntax_error()
-    if options >= {b"NX", b"XX"}:
+    if options and options >= {b"NX", b"XX"}:
         raise CommandError("ERR XX and NX options at the same time are not compatible")
-    if len(options & {b"NX", b"GT", b"LT"}) > 1:
+    if options and len(options & {b"NX", b"GT", b"LT"}) > 1:
         raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"INCR" in options:
         if len(scores) > 1:

@@ -19,7 +19,7 @@ from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers
-from kvstore.redis.database import REDIS_ROOT, Shared
+from kvstore.redis.database import REDIS_ROOT, Shared, deadline_in
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.registry import counted
 from kvstore.redis.reply import ReplyTooLarge, encode_all
@@ -163,13 +163,16 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
         raise TimeNotCommitted
     time = moment.committed
     now_ms, committed_ms, seed = moment.now_ms, time.now_ms, moment.seed or view.revision
-    if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):
+    watched = block.watched
+    if watched and view.rules >= versions.WITH_REDIS_LOAD:
+        watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
+    if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
         return answers.CHANGED
     if block.at_ms:
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
-        if not _are_unchanged(records, root, block.watched, now_ms, committed_ms, time.leapt_ms):
+        if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
     shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
@@ -246,6 +249,25 @@ class _Records:
         packed = self._view.get(key)
         self.work.spend(_RECORD_US)
         return 0 if packed is None else mod_revision_of(packed)
+
+    def doubtful(self, root: bytes, watched: tuple[WatchedKey, ...], until_ms: int) -> tuple[WatchedKey, ...]:
+        """Return the watched keys without those that plainly are unchanged, and do not expire up to `until_ms`.
+
+        Scripts watch all keys that they read. This takes a fifth of the time of `_are_unchanged`.
+        """
+        found, get = [], self._view.get
+        for one in self.work.each(watched, _RECORD_US + 2):
+            key = b"%b%d/%b" % (root, one.database, one.key)
+            packed = get(key)
+            if packed is None:
+                if one.revision:
+                    found.append(one)
+                continue
+            if len(packed) >= LARGE_BYTES:
+                count_read(self._view, key, packed)
+            if mod_revision_of(packed) != one.revision or 0 < deadline_in(packed[HEADER_BYTES:]) <= until_ms:
+                found.append(one)
+        return tuple(found)
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
         return self._view.is_changed_since(key, revision)

@@ -172,13 +172,16 @@ local FLOATS = {[0xca] = 4, [0xcb] = 8}
 
 -- Return the value that begins at `at`, and the place after it.
 function read(text, at, depth)
-    need(text, at, 1)
-    if depth > READ_DEPTH_MAX then
+    local kind = byte(text, at)
+    if not kind then
+        need(text, at, 1)
+    elseif depth > READ_DEPTH_MAX then
         fail(TOO_MANY)
     end
-    local kind = byte(text, at)
     at = at + 1
-    if kind < 0x80 then
+    if kind >= 0xa0 and kind < 0xc0 and at + kind - 0xa1 <= #text then -- most values are short strings
+        return sub(text, at, at + kind - 0xa1), at + kind - 0xa0
+    elseif kind < 0x80 then
         return kind, at
     elseif kind < 0x90 then
         return read_map(text, at, kind - 0x80, depth)

@@ -25,9 +25,10 @@ local function texts(count, ...)
     local found = {...}
     for place = 1, count do
         local value = found[place]
-        if type(value) == 'number' then
+        local kind = type(value)
+        if kind == 'number' then
             found[place] = format('%.17g', value)
-        elseif type(value) ~= 'string' then
+        elseif kind ~= 'string' then
             return nil, NOT_TEXT
         end
     end
