@@ -48,6 +48,8 @@ _HEIGHT_MAX = 40
 # would just keep up. The limits leave most of the request's budget to its commands.
 _FREE_NAMES, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
 _NODE_US, _BYTES_PER_US = 6, 512
+# A small record can stand for many long starts. They count as work, so that a request keeps at most about 200 MB.
+_KEPT_BYTES_PER_US = 128
 
 Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the names in `[start, end)` with their values, in order."""
@@ -60,8 +62,8 @@ class Node(Struct, array_like=True, gc=False):
     """
 
     starts: Annotated[list[bytes], Meta(max_length=CHILDREN_MAX)]
-    counts: list[int]
-    children: list[int]
+    counts: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
+    children: Annotated[list[int], Meta(max_length=CHILDREN_MAX)]
     common: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
 
 
@@ -127,7 +129,7 @@ class Counts:
         self._prefix = prefix + NODE
         self.end = top.end
         self._last_number = top.last_number
-        self._nodes = {0: _expanded(top.root)}
+        self._nodes = {0: self._expanded(top.root)}
         self._changes: dict[bytes, int] = {}  # which the nodes do not show yet
         self._noted = 0  # changes since the last `save`
         self._changed: dict[int, Node | None] = {}  # None: dropped
@@ -204,10 +206,16 @@ class Counts:
         if node is None:
             record = self._view.get(self._prefix + b"%d" % number)
             assert record is not None, "each child has a record"
-            node = _decode(record)
-            self._view.work.spend(_NODE_US + (len(record) + len(node.common) * len(node.starts)) // _BYTES_PER_US)
-            node = self._nodes[number] = _expanded(node)
+            self._view.work.spend(_NODE_US + len(record) // _BYTES_PER_US)
+            node = self._nodes[number] = self._expanded(_decode(record))
         return node
+
+    def _expanded(self, node: Node) -> Node:
+        """Return a stored node with its whole starts."""
+        if not node.common:
+            return node
+        self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _KEPT_BYTES_PER_US)
+        return Node([node.starts[0], *[node.common + start for start in node.starts[1:]]], node.counts, node.children)
 
     # --- changing counts ----------------------------------------------------------------------------------------------
 
@@ -381,13 +389,6 @@ def _shortened(node: Node) -> Node:
     if size < _COMMON_BYTES_MIN:
         return node
     return Node([starts[0], *[start[size:] for start in starts[1:]]], node.counts, node.children, starts[1][:size])
-
-
-def _expanded(node: Node) -> Node:
-    """Return a stored node with its whole starts."""
-    if not node.common:
-        return node
-    return Node([node.starts[0], *[node.common + start for start in node.starts[1:]]], node.counts, node.children)
 
 
 def _too_high() -> ValueError:
