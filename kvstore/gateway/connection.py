@@ -27,8 +27,9 @@ from msgspec import Struct
 
 from kvstore.gateway.backend import Backend
 from kvstore.gateway.contention import ScriptRun
+from kvstore.gateway.pages import Pages, has_pages
 from kvstore.gateway.replies import Unwanted
-from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Requests, size_of
+from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Oversized, Requests, size_of
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.statistics import Statistics
 from kvstore.gateway.store import (
@@ -46,14 +47,15 @@ from kvstore.gateway.store import (
 )
 from kvstore.gateway.texts import RUN_LUA
 from kvstore.protocol.addresses import is_loopback
-from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import Block, WatchedKey
+from kvstore.protocol.errors import KvError, OutcomeUnknown
+from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.keys import database_number
 from kvstore.redis.registry import COMMANDS, helpful
 from kvstore.redis.reply import encode, error
 from kvstore.redis.run import find_public
+from kvstore.redis.uploads import TOO_LARGE
 from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import current_limit, shares_of
 from kvstore.system.rate_limited_log import LOG_EVERY_S
@@ -80,8 +82,8 @@ _TOGETHER_BYTES_MAX = 256 * 1024
 _CLOSES_AT_ONCE_S = 0.1
 # The gateway answers a local command in one turn of its loop, and each argument may add to the reply.
 _LOCAL_ARGUMENTS_MAX = 10_000
-# The store takes far fewer. The gateway handles all commands of a transaction in one turn of its loop.
-_TRANSACTION_COMMANDS_MAX = 100_000
+# The memory of the largest transaction that the store takes.
+_TRANSACTION_BYTES_MAX = BLOCK_BYTES_MAX + OVERHEAD_BYTES * (BLOCK_ARGUMENTS_MAX + BLOCK_COMMANDS_MAX)
 
 
 Handle = Callable[["Connection", Command], "bytes | None"]
@@ -140,8 +142,10 @@ class Transaction:
         """Add a command, and return the reply."""
         name = args[0].upper()
         try:
-            if len(self.commands) >= _TRANSACTION_COMMANDS_MAX:
-                raise CommandError(f"ERR a transaction may have at most {_TRANSACTION_COMMANDS_MAX} commands")
+            if isinstance(args, Oversized):
+                raise CommandError(args.text)
+            if len(self.commands) >= BLOCK_COMMANDS_MAX or self.size_bytes > _TRANSACTION_BYTES_MAX:
+                raise CommandError(TOO_LARGE)
             if name in RUN_LUA:
                 keys_of(args)
             elif name in HANDLERS and HANDLERS[name].is_local:
@@ -488,8 +492,9 @@ class Connection(asyncio.Protocol):
         is_idle = not self.is_busy and not queue
         if is_idle:
             self.running_bytes = self._queued_bytes = 0
-            if self._store is None and self._requests.held_bytes > _STRANGER_COMMAND_BYTES_MAX:
-                self._requests.refuse("unauthenticated bulk length")
+            requests = self._requests
+            if self._store is None and (requests.held_bytes > _STRANGER_COMMAND_BYTES_MAX or requests.oversized):
+                requests.refuse("unauthenticated bulk length")
             if self._requests.error:
                 self._out.append(error(self._requests.error))
         is_over = is_idle and (self._is_refused or bool(self._requests.error))
@@ -557,6 +562,8 @@ class Connection(asyncio.Protocol):
                 answered(answer, revision)
             elif len(commands) > 1:
                 _OneByOne(self, commands, answered).next()
+            elif answer == answers.TOO_LARGE and has_pages(commands[0]):
+                self.work(self._read_in_pages(commands[0], answered))
             elif answer == answers.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
                 self.run_in_sandbox(ScriptRun(self.database, self.protocol, commands, keys, ran, self.until))
@@ -564,6 +571,29 @@ class Connection(asyncio.Protocol):
                 answered(refusal(answer), revision)
 
         self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until)
+
+    async def _read_in_pages(self, args: Command, answered: Answered) -> None:
+        """Run a read whose reply is too large for one request. It ends if the client leaves."""
+
+        def grown(size_bytes: int) -> None:
+            self.check_memory(size_bytes)
+            self.running_bytes += size_bytes
+            self._count_memory()
+            if self.is_closing:
+                raise CommandError("ERR the connection is closed")
+
+        before_bytes = self.running_bytes
+        try:
+            reply = await Pages(self.store, self.database, self.protocol).read(args, grown)
+        except CommandError as wrong:
+            reply = self.told(error(wrong.text))
+        except KvError as failure:
+            is_unknown = isinstance(failure, OutcomeUnknown)  # that does not matter for a read
+            reply = self.told(loading(failure.message) if is_unknown else error_reply(failure))
+        self.running_bytes = before_bytes
+        if not self._is_refused:
+            self.renew()  # for the commands that came together with this one
+        answered(reply, 0)
 
     def _run_one(self, args: Command) -> int:
         """Run a command that is not plain. Returns the size of its reply, or 0 if that comes later."""
@@ -601,6 +631,8 @@ class Connection(asyncio.Protocol):
 
     def _run_unusual(self, args: Command) -> bytes | None:
         """Run a command whose name was not written in the usual way, or that does not exist."""
+        if isinstance(args, Oversized):
+            return error(args.text)
         try:
             command = find_public(args)
         except CommandError as wrong:

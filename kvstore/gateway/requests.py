@@ -1,18 +1,21 @@
 """Cuts the bytes of a client into commands.
 
 A program sends each command as an array of strings. A person at a terminal may write a line, such as `GET greeting`.
+
+A command that is over a limit is read to its end, but not kept. So the client gets an error for it, and can go on.
 """
 
 from __future__ import annotations
 
-from kvstore.protocol.model import REQUEST_BYTES_MAX
+from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import integer
+from kvstore.redis.uploads import TOO_LARGE, too_long
 
-# A command may be a little larger than a request to the store, which then refuses it with a clear error. Beyond this,
-# the client could fill the memory.
-COMMAND_BYTES_MAX = 4 * REQUEST_BYTES_MAX
-_ARGUMENTS_MAX = COMMAND_BYTES_MAX // len(b"$0\r\n\r\n")
+# No key can hold such an argument, but a script may take it apart.
+ARGUMENT_BYTES_MAX = 4 * REQUEST_BYTES_MAX
+# Larger lengths are mistakes of the client. The first one is Redis's limit.
+_BULK_BYTES_MAX, _MULTIBULK_MAX = 512 * 1024 * 1024, 100_000_000
 _LINE_BYTES_MAX = 64 * 1024  # as in Redis
 # One call of `feed` reads this many heads of arrays, which takes some tens of milliseconds. It is as many commands as
 # one read from a socket usually has at most. A line costs more than a head, and each byte of a line with quotes too.
@@ -34,6 +37,14 @@ def size_of(args: Command) -> int:
     return sum(map(len, args)) + OVERHEAD_BYTES * (len(args) + 1)
 
 
+class Oversized(list[bytes]):
+    """Stands for a command that was too large to keep. `text` is the error for it."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__([b""])
+        self.text = text
+
+
 class NotRedis(Exception):
     """These bytes are not a command. The text says why."""
 
@@ -42,7 +53,18 @@ class Requests:
     """The bytes of one connection. `error` is set as soon as they are not commands any more. Then the client gets this
     text, and the connection has to be closed. If `has_more` is true, `feed` has left bytes for its next call."""
 
-    __slots__ = ("_args", "_args_bytes", "_left", "_missing_bytes", "_parts", "_parts_bytes", "error", "has_more")
+    __slots__ = (
+        "_args",
+        "_args_bytes",
+        "_left",
+        "_missing_bytes",
+        "_parts",
+        "_parts_bytes",
+        "_skipped_bytes",
+        "error",
+        "has_more",
+        "oversized",
+    )
 
     def __init__(self) -> None:
         self.error = ""
@@ -52,6 +74,9 @@ class Requests:
         self._parts: list[bytes] = []  # of a line or an argument that is not complete
         self._missing_bytes = 0  # that have to come first, at least
         self._args_bytes = self._parts_bytes = 0
+        self.oversized = ""
+        """If the command that is not complete is too large, the error for it."""
+        self._skipped_bytes = 0  # that are still to come, of an argument that is not kept
 
     @property
     def held_bytes(self) -> int:
@@ -69,6 +94,12 @@ class Requests:
         found: list[Command] = []
         if self.error:
             return found
+        if self._skipped_bytes:
+            data, self._skipped_bytes = data[self._skipped_bytes :], max(0, self._skipped_bytes - len(data))
+            if self._skipped_bytes:
+                return found
+            if not self._left:
+                found.append(self._end_oversized())
         new_bytes = len(data)
         if self._parts:
             self._parts.append(data)
@@ -85,12 +116,15 @@ class Requests:
                 counted = self._args_bytes = 0
             self._args_bytes += sum(map(len, self._args[counted:]))
             self._parts_bytes = len(self._parts[0]) if self._parts else 0
-            missing_bytes = self._missing_bytes if self._parts else 0
-            if self._args_bytes + self._parts_bytes + missing_bytes > COMMAND_BYTES_MAX:
-                raise NotRedis(f"a command may have {COMMAND_BYTES_MAX} bytes")
+            if self._args_bytes > BLOCK_BYTES_MAX or len(self._args) > BLOCK_ARGUMENTS_MAX or self.oversized:
+                self.oversized, self._args, self._args_bytes = self.oversized or TOO_LARGE, [], 0
         except NotRedis as wrong:
             self.refuse(str(wrong))
         return found
+
+    def _end_oversized(self) -> Oversized:
+        text, self.oversized = self.oversized, ""
+        return Oversized(text)
 
     def _cut(self, data: bytes, found: list[Command]) -> None:
         """Add the commands to `found`, and keep what is not complete. Raises `NotRedis`."""
@@ -107,22 +141,25 @@ class Requests:
                 if data[at] != _STRING:
                     raise NotRedis(f"expected '$', got '{chr(data[at])}'")
                 number = data[at + 1 : end - 1]
-                stop = end + 1 + (_SIZES.get(number) or _number(number, COMMAND_BYTES_MAX, "bulk"))
+                stop = end + 1 + (_SIZES.get(number) or self._size(number))
                 if stop + 2 > size_bytes:
-                    self._missing_bytes = stop + 2 - size_bytes
+                    if self.oversized:
+                        self._skipped_bytes, at, left = stop + 2 - size_bytes, size_bytes, left - 1
+                    else:
+                        self._missing_bytes = stop + 2 - size_bytes
                     break
                 args.append(data[end + 1 : stop])
                 at = stop + 2
                 left -= 1
                 if not left:
-                    found.append(args)
+                    found.append(self._end_oversized() if self.oversized else args)
                     args = []
             elif heads >= _HEADS_AT_ONCE_MAX:
                 self._missing_bytes, self.has_more = 0, True
                 break
             elif data[at] == _ARRAY:
                 heads += 1
-                left = max(0, _number(data[at + 1 : end - 1], _ARGUMENTS_MAX, "multibulk"))
+                left = max(0, _number(data[at + 1 : end - 1], _MULTIBULK_MAX, "multibulk"))
                 at = end + 1
             else:
                 line = data[at:end].strip()
@@ -137,6 +174,13 @@ class Requests:
         self._args, self._left = args, left
         if at < size_bytes:
             self._parts = [data[at:]]
+
+    def _size(self, text: bytes) -> int:
+        """Return the length of an argument, and note if it is too large. Raises `NotRedis`."""
+        size_bytes = _number(text, _BULK_BYTES_MAX, "bulk")
+        if size_bytes > ARGUMENT_BYTES_MAX:
+            self.oversized = self.oversized or too_long(size_bytes)
+        return size_bytes
 
 
 def _number(text: bytes, most: int, kind: str) -> int:

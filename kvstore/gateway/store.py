@@ -28,12 +28,14 @@ from itertools import islice
 from random import Random
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvstore.client.client import Client
 from kvstore.client.turns import Turn
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import DEFERS, RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
-from kvstore.redis import answers
+from kvstore.redis import answers, uploads
+from kvstore.redis.errors import RequestRefused
 from kvstore.redis.reply import error
 from kvstore.redis.touched import written_records
 from kvstore.shares import ADMINS, Caller
@@ -71,6 +73,7 @@ _USED_UP = (
     "happens often, send less at a time"
 )
 INTERNAL_ERROR = error("ERR internal error; the log of the gateway says more")
+_OVER_ONE_REQUEST = ("request_too_large", "too_many_operations")
 _NO_ACCESS_KEY = ("unauthenticated", "certificate_missing")
 
 
@@ -156,6 +159,11 @@ class Store:
             waiting.answered(loading(f"the store did not answer: {failure.message}"), NO_REVISION)
         elif not isinstance(failure, Refused) or failure.code in _NO_ACCESS_KEY:
             waiting.answered(error_reply(failure), NO_REVISION)
+        elif is_alone and failure.code in _OVER_ONE_REQUEST:
+            if waiting.writes or waiting.block.watched:
+                _Upload(self, waiting).go_on()
+            else:
+                waiting.answered(answers.TOO_LARGE, 0)
         elif is_alone:
             waiting.answered(answers.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # it may be the fault of another block, and no block has run
@@ -190,6 +198,42 @@ def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio
 
     size_bytes = sum([len(argument) for command in block.commands for argument in command])
     return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), answered
+
+
+class _Upload:
+    """Sends a block in pieces, one after the other, and then has it run (`kvstore/redis/uploads.py`)."""
+
+    def __init__(self, store: Store, waiting: Waiting) -> None:
+        self._store = store
+        self._waiting = waiting
+        self._name = b"%032x" % store.chance.getrandbits(128)
+        self._pieces = enumerate(uploads.pieces_of(waiting.block))
+
+    def go_on(self) -> None:
+        """Send the next piece, or after the last one the block that runs them."""
+        store, waiting = self._store, self._waiting
+        try:
+            number, piece = next(self._pieces, (0, None))
+        except RequestRefused as refused:
+            waiting.answered(answers.REFUSED + refused.text.encode(), 0)
+            return
+        if piece is None:
+            waiting.block = replace(waiting.block, commands=((uploads.UPLOADED, self._name),), watched=())
+            waiting.size_bytes = _REQUEST_BYTES_MAX  # it has much to do, so it goes alone
+            store.settle(waiting, answers.NEEDS_LOG, 0)
+        else:
+            block = Block(0, 2, ((uploads.UPLOAD, self._name, b"%d" % number, piece),))
+            store.run(block, self._stored, writes=True, size_bytes=len(piece), until=waiting.until)
+
+    def _stored(self, answer: bytes, revision: int) -> None:
+        if answer == b":1\r\n":
+            self.go_on()
+        elif answer[:1].isalpha() or answer.startswith((LOADING, NOAUTH, NOT_RUN)):
+            self._waiting.answered(answer, revision)
+        elif revision == NO_REVISION or answer == b":0\r\n":  # whatever became of the piece, the block has not run
+            self._waiting.answered(not_run("the store has got only a part of this large command in time"), NO_REVISION)
+        else:
+            self._waiting.answered(loading("a command of this size needs all nodes to be upgraded"), NO_REVISION)
 
 
 class _Lane:

@@ -85,6 +85,13 @@ REVOKED_NAME_BYTES_MAX = 64
 BACKUP_PROBLEM_LENGTH_MAX = 500  # a few sentences
 # Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
+# A block that is too large for a request is uploaded in pieces (`kvstore/redis/uploads.py`). Watched keys count as
+# arguments. A node holds all of it in memory while it runs. More commands or arguments would be too much work anyway.
+BLOCK_BYTES_MAX = 32 * 1024 * 1024
+BLOCK_COMMANDS_MAX = 100_000
+BLOCK_ARGUMENTS_MAX = 1_000_000
+# The records that one block writes and deletes. They take about 200 MB of memory until they are written.
+BLOCK_RECORDS_MAX = 250_000
 BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all answers must fit into a frame
 COMMANDS_ROOT_BYTES_MAX = 64
 DATABASES = 16  # as many as a Redis server has by default
@@ -643,7 +650,8 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     - `protocol`: the version of Redis's protocol in which the client wants the replies, 2 or 3.
     - `watched`: if one of these keys has changed, none of the commands runs.
     - `at_ms`, `seed`: if a script has already run these commands on a copy of the records, its time, and the beginning
-      of its random numbers. With the same ones, they now do the same. 0: the store chooses.
+      of its random numbers. With the same ones, they now do the same. 0: the store chooses. The script has the replies
+      already, so the answer of a write with `at_ms` is empty.
     """
 
     database: int
@@ -652,6 +660,11 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     watched: tuple[WatchedKey, ...] = ()
     at_ms: int = 0
     seed: int = 0
+
+
+AT = b"_AT"
+"""If the block of a read begins with the command `_AT revision`, it reads the keys as they were at this revision. This
+command has no reply."""
 
 
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):

@@ -255,6 +255,11 @@ class Shared:
         self.view.work.spend(3 + (len(channel) + len(payload)) // _KEPT_BYTES_PER_US)
         self.messages.append((channel, payload))
 
+    def close(self) -> None:
+        """Forget the databases. They refer to this object, so only the garbage collector would free their keys."""
+        self._databases.clear()
+        del self.selected
+
     def save(self) -> None:
         """Write the records of all that was changed and published."""
         for database in self._databases.values():

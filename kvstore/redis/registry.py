@@ -22,6 +22,8 @@ Waits = Callable[[Args], "float | None"]
 
 # Fewer arguments are counted all at once. Each takes this time to read, if it is a number or an option.
 FEW_ARGS, ARG_US = 512, 2
+SHORT_ARGS_MAX = 8
+"""Most commands have no more arguments. Since `WITH_REDIS_LOAD`, these are a part of the work of the command."""
 
 
 class _ManyArgs(Sequence[bytes]):
@@ -185,4 +187,4 @@ def frees(args: Args) -> bool:
 def grows(args: Args) -> bool:
     """Return whether a command may add lasting records."""
     command = COMMANDS.get(args[0].upper())
-    return command is not None and command.writes and not frees(args)
+    return args[0] == b"_UPLOAD" or (command is not None and command.writes and not frees(args))

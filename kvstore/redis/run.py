@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvstore.protocol.versions import VERSION
+from kvstore.protocol.versions import VERSION, WITH_REDIS_LOAD
 from kvstore.redis import (  # noqa: F401  # they add commands
     bits,
     copies,
@@ -28,12 +28,14 @@ from kvstore.redis import (  # noqa: F401  # they add commands
 )
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
-from kvstore.redis.registry import ARG_US, COMMANDS, FEW_ARGS, Args, Command, counted
+from kvstore.redis.registry import ARG_US, COMMANDS, FEW_ARGS, SHORT_ARGS_MAX, Args, Command, counted
 from kvstore.redis.reply import Reply
 
 _SHOWN_BYTES_MAX = 128
 # The work of the simplest command, with its reply.
 _COMMAND_US = 8
+# Since `WITH_REDIS_LOAD`, this is the work of a short command with its arguments, without keys, members and records.
+_SHORT_COMMAND_US = 4
 
 
 def find(args: Args, rules: int = VERSION, *, is_hidden: bool = False) -> Command:
@@ -62,15 +64,16 @@ def run_one(shared: Shared, args: Args) -> Reply:
     """Run a command on the selected database, and return its reply. An error of the command is a reply as well."""
     database, work = shared.selected, shared.view.work
     try:
-        found, count = COMMANDS.get(args[0]), len(args)
-        # Most commands pass this test. It saves the calls of the other branch, and counts the same work.
+        found, count = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper()), len(args)
+        # Most commands pass this test. It saves the calls of the other branch.
         if (
             found is not None
             and (count == found.count or 0 < -found.count <= count <= FEW_ARGS)
             and (shared.writes or not found.writes)
             and not found.since
         ):
-            work.spend(_COMMAND_US + ARG_US * (count - 1))
+            is_short = count <= SHORT_ARGS_MAX and shared.rules >= WITH_REDIS_LOAD
+            work.spend(_SHORT_COMMAND_US if is_short else _COMMAND_US + ARG_US * (count - 1))
             reply = found.run(database, args[1:])
         else:
             work.spend(_COMMAND_US)

@@ -11,6 +11,9 @@ instead, and says so (`more`).
 - **Replaced** is each record of a deleted range. A large record also counts if it is deleted or
   overwritten by its key.
 
+Redis commands that write have no limit on the number of these records, only on their bytes (`lift_counts`). Their work
+bounds the number.
+
 `apply` decides by this budget, so all replicas must count the same. They count the records before the entry, and what
 the entry did to them. They do not count history, of which each replica may keep more or less.
 
@@ -87,6 +90,7 @@ class Budget:
         "_ahead",
         "_has_begun",
         "_is_entry",
+        "_limits_counts",
         "_limits_work",
         "_only_cheap",
         "_replaced",
@@ -102,11 +106,11 @@ class Budget:
         self.work = Work()
         self.written_bytes = 0
         """How much the Redis commands of the entry have written. A short command can write a large record."""
-        self._has_begun = False
+        self._has_begun, self._limits_counts = False, True
         self._scanned, self._ahead, self._replaced = _Count(), _Count(), _Count()
 
     def next_request(self) -> None:
-        self._has_begun = False
+        self._has_begun, self._limits_counts = False, True
         if self._limits_work:
             done_us = self.work.done_us
             self._only_cheap = self._is_entry and done_us > work.WORK_US_MAX // 3
@@ -138,6 +142,8 @@ class Budget:
         self._scanned.begin(model.SCANNED_MAX, model.SCANNED_BYTES_MAX)
         self._ahead.begin(model.COUNT_AHEAD_MAX, model.COUNT_AHEAD_BYTES_MAX)
         self._replaced.begin(model.REPLACED_MAX, model.REPLACED_BYTES_MAX)
+        if not self._limits_counts:
+            self._scanned.records_end = self._replaced.records_end = model.INT64_MAX
 
     @property
     def spent(self) -> bool:
@@ -164,14 +170,14 @@ class Budget:
             scanned.records += 1
             scanned.size_bytes += size_bytes
             if scanned.records > scanned.records_end or scanned.size_bytes > scanned.bytes_end:
-                raise _scanned_too_far()
+                raise _scanned_too_far() if self._limits_counts else _too_many_bytes("read", model.SCANNED_BYTES_MAX)
             spend(_SCANNED_US + size_bytes // BYTES_PER_US)
             yield pair
 
     def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
         """Count records as scanned. `each_us` is the work of each."""
         if self._scanned.add(records, size_bytes):
-            raise _scanned_too_far()
+            raise _scanned_too_far() if self._limits_counts else _too_many_bytes("read", model.SCANNED_BYTES_MAX)
         self.work.spend(records * each_us + size_bytes // BYTES_PER_US)
 
     def scanned_too_far(self, records: int, size_bytes: int) -> Refused:
@@ -201,9 +207,21 @@ class Budget:
         self._scanned.add(count, size_bytes)
         return count
 
+    def lift_counts(self) -> None:
+        """Let the request scan and replace any number of records, as far as its work and their bytes allow. Call this
+        before `begin`."""
+        self._limits_counts = False
+
+    def widen(self, size_bytes: int) -> None:
+        """Let the request scan this many bytes more. Raises what `begin` raises."""
+        self.begin()
+        self._scanned.bytes_end += size_bytes
+
     def count_replaced(self, records: int, size_bytes: int) -> None:
         """Count records that the request is about to replace."""
         if self._replaced.add(records, size_bytes):
+            if not self._limits_counts:
+                raise _too_many_bytes("delete or replace", model.REPLACED_BYTES_MAX)
             raise Refused(
                 f"one request may delete or replace {model.REPLACED_MAX} records, or "
                 f"{_mib(model.REPLACED_BYTES_MAX)} of them, and this one would do more; delete smaller ranges, one "
@@ -211,7 +229,8 @@ class Budget:
                 code="range_too_large",
             )
         replaced = self._replaced
-        if self._limits_work and (replaced.records > _ENTRY_REPLACED or replaced.size_bytes > _ENTRY_REPLACED_BYTES):
+        is_too_many = self._limits_counts and replaced.records > _ENTRY_REPLACED
+        if self._limits_work and (is_too_many or replaced.size_bytes > _ENTRY_REPLACED_BYTES):
             raise sent_back()
         self.work.spend(records * _SCANNED_US + size_bytes // BYTES_PER_US)
 
@@ -237,6 +256,11 @@ def _scanned_too_far() -> Refused:
         "fewer at a time",
         code="range_too_large",
     )
+
+
+def _too_many_bytes(verb: str, most_bytes: int) -> Refused:
+    message = f"one request that writes may {verb} {_mib(most_bytes)}, and nothing was changed; ask for less at a time"
+    return Refused(message, code="range_too_large")
 
 
 def _mib(size_bytes: int) -> str:

@@ -9,19 +9,23 @@ Access keys allow or deny a block by the keys that its commands name.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import deque
 from collections.abc import Iterator
+from heapq import merge
 from itertools import islice
+from operator import itemgetter
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import answers, uploads
 from kvstore.redis.database import REDIS_ROOT, Shared, deadline_in
 from kvstore.redis.errors import RequestRefused
-from kvstore.redis.registry import counted
+from kvstore.redis.registry import SHORT_ARGS_MAX, counted
 from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
@@ -29,11 +33,11 @@ from kvstore.redis.view import STEP_US, TimeNotCommitted
 from kvstore.state import redis_counts
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
-from kvstore.state.mvcc import Overlay
+from kvstore.state.mvcc import Overlay, ReadView
 from kvstore.state.redis_time import RedisTime
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
-from kvstore.work import TooMuchWork, Work, pace, paced
+from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
@@ -49,12 +53,28 @@ _DAMAGED = answers.REFUSED + (
     b"commands. Delete them with `kvstore del`"
 )
 _TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
+_OVER_WORK_LIMIT = (
+    answers.REFUSED
+    + (
+        f"{TooMuchWork.text}. The limits are {WORK_US_MAX / 1e6:g} s of counted work, and about 50 MiB of records that "
+        "are made and replaced [range_too_large]"
+    ).encode()
+)
+_TOO_MANY_RECORDS = (
+    f"ERR a command, a transaction or a script may write and delete {model.BLOCK_RECORDS_MAX} records, and nothing was "
+    "changed; ask for less at a time [range_too_large]"
+)
+_COMPACTED = "ERR the store has compacted its history during this long read; send it again"
+# The commands of the gateway that are about their block, and not about keys.
+_OF_BLOCKS = frozenset({model.AT, uploads.UPLOAD, uploads.UPLOADED})
 # The work of a block without its commands, and that to read or write a record by its key.
-_BLOCK_US, _RECORD_US = 10, 4
+_BLOCK_US, _RECORD_US = 10, 3
+_OLD_RECORD_US = 4  # below `WITH_REDIS_LOAD`
+# A scan looks through this many written records one by one. If there are more, they are kept in order.
+_UNORDERED_MAX = 256
+# To put a key among this many others takes one microsecond.
+_MOVED_PER_US = 8192
 _STATISTICS_US = 100  # with keys in all databases
-# A scan looks through up to 256 writes of its block. More are kept sorted: new keys are inserted one by one, unless
-# they are more than a sixteenth of all. Each insertion moves the keys after it.
-_UNSORTED_MAX, _INSERTED_SHARE, _MOVED_PER_US = 256, 16, 8192
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
@@ -115,18 +135,22 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             pace(_STATISTICS_US)
             continue
         view.budget.next_request()
+        records = _Records(view)
         try:
             view.budget.work.spend(_BLOCK_US)
-            if not rights.is_admin:
-                _check_rights(rights, request.root, block, view.rules, view.budget.work)
-            answer = _run_block(view, request.root, block, moment)
+            if block.commands and block.commands[0][0] in _OF_BLOCKS and view.rules >= versions.WITH_REDIS_LOAD:
+                answer = _run_large(view, records, request.root, block, rights, moment)
+            else:
+                answer = _run_block(view, records, request.root, block, rights, moment)
         except TimeNotCommitted:
             answer = answers.NEEDS_LOG
         except ReplyTooLarge:
             answer = answers.TOO_LARGE
             size_bytes += _ANSWER_BYTES_MAX  # the work was done
         except TooMuchWork:
-            answer = _TOO_MUCH_WORK if isinstance(view.budget.too_much_work(), Refused) else answers.AGAIN
+            answer = _OVER_WORK_LIMIT if view.rules >= versions.WITH_REDIS_LOAD else _TOO_MUCH_WORK
+            if not isinstance(view.budget.too_much_work(), Refused):
+                answer = answers.AGAIN
         except RequestRefused as error:
             answer = answers.REFUSED + error.text.encode()
         except Refused as refusal:
@@ -141,6 +165,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         except Exception:
             # Any client with the right to write may put anything into these records. It must not stop the nodes.
             answer = _DAMAGED
+        records.close()
         results.append(answer)
         size_bytes += len(answer)
     return codec.encode_result(CommandsResult(view.revision, tuple(results)))
@@ -154,11 +179,48 @@ def _is_full(view: Overlay) -> bool:
     )
 
 
-def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> bytes:
+def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
+    """Run a block that is a part of something larger than a request: of a read in pages, or of an upload."""
+    match block.commands[0]:
+        case (model.AT, revision) if isinstance(view, ReadView) and revision[:20].isdigit():
+            present, wanted = view.revision, int(revision[:20])
+            if not view.is_readable(wanted):
+                raise RequestRefused(_COMPACTED)
+            view.go_to(wanted)
+            records.is_past = True
+            try:
+                return _run_block(view, records, root, replace(block, commands=block.commands[1:]), rights, moment)
+            finally:
+                view.go_to(present)
+        case (uploads.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
+            shared = _for_uploads(records, root, rights, moment)
+            is_added = uploads.add(shared, b"%d/%b" % (rights.number, name[:32]), int(number[:9]), piece)
+            records.finish()
+            return b":%d\r\n" % is_added
+        case (uploads.UPLOADED, name) if moment.writes:
+            view.budget.widen(model.BLOCK_BYTES_MAX)
+            shared = _for_uploads(records, root, rights, moment)
+            whole = uploads.take(shared, b"%d/%b" % (rights.number, name[:32]), block)
+            return _run_block(view, records, root, whole, rights, moment)
+    raise RequestRefused("ERR this command of the gateway has wrong arguments, or is in the wrong kind of request")
+
+
+def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
+    """Return the keys for a client that uploads. Raises `RequestRefused` unless it may write some Redis keys."""
+    if not rights.is_admin and not (root == REDIS_ROOT and rights.writes.overlap(root, model.prefix_end(root))):
+        raise RequestRefused(NO_PERMISSION)
+    time = moment.committed
+    shared = records.shared(root, time.now_ms, time.now_ms, 0, writes=True)
+    shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
+    return shared
+
+
+def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
     """Run the commands of a block, write what they have changed, and return their replies."""
+    if not rights.is_admin:
+        _check_rights(rights, root, block, view.rules, records.work, writes=moment.writes)
     if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
         return b""
-    records = _Records(view)
     if moment.now_ms is None:
         raise TimeNotCommitted
     time = moment.committed
@@ -174,29 +236,34 @@ def _run_block(view: Overlay, root: bytes, block: Block, moment: Moment) -> byte
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
         if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
-    shared = Shared(records, root, now_ms, committed_ms, seed, writes=moment.writes)
+    shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
     shared.lives_from_ms = max(now_ms, moment.now_ms + (time.doubt_ms if shared.is_time_sure else 0))
-    shared.rules = view.rules
-    if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT:
+    if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
         shared.count_keys = records.count_keys
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, block.commands)
-    answer = encode_all(replies, block.protocol, _ANSWER_BYTES_MAX)
+    if block.at_ms and records.has_wide_limits:
+        deque(replies, 0)  # the script has them already, and they may be larger than an answer
+        answer = b""
+    else:
+        answer = encode_all(replies, block.protocol, _ANSWER_BYTES_MAX)
     records.work.spend(len(answer) // _REPLY_BYTES_PER_US)
     records.finish()
     return answer
 
 
-def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: Work) -> None:
+def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: Work, *, writes: bool) -> None:
     """Raise `RequestRefused` if the client may not run these commands."""
     # Commands also write records beside their keys, such as `*members/`. Under another root, those belong to others.
     if root != REDIS_ROOT and rules >= versions.WITH_WORK:
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
     # If a block brings its own time, even a command that reads can delete a key as expired.
-    writes_all = block.at_ms > 0
-    for record in touched(root, block.database, (counted(args, work) for args in block.commands), rules):
+    writes_all = writes and block.at_ms > 0
+    short = SHORT_ARGS_MAX if rules >= versions.WITH_REDIS_LOAD else 0
+    commands = (args if len(args) <= short else counted(args, work) for args in paced(block.commands, 1))
+    for record in touched(root, block.database, commands, rules):
         work.spend(2)
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
@@ -211,7 +278,7 @@ def _are_unchanged(
 ) -> bool:
     if not watched:
         return True
-    shared = Shared(records, root, now_ms, committed_ms, 0, writes=False)
+    shared = records.shared(root, now_ms, committed_ms, 0, writes=False)
     shared.leapt_ms = leapt_ms
     for one in watched:
         database = shared.database(one.database)
@@ -225,19 +292,39 @@ def _are_unchanged(
 class _Records:
     """The records as the commands of one block see them (`kvstore/redis/view.py`)."""
 
-    __slots__ = ("_before", "_ids", "_order", "_revision", "_view", "_writes", "work")
+    __slots__ = ("_before", "_ids", "_order", "_record_us", "_revision", "_shared", "_view", "_writes", "has_wide_limits", "is_past", "work",)
 
     def __init__(self, view: Overlay) -> None:
         self._view = view
         self.work = view.budget.work
         self._revision = view.revision + 1
         self._writes: dict[bytes, bytes | None] = {}
-        self._order: list[bytes] = []  # the keys of `_writes`, sorted, as of the last scan
         self._before: dict[bytes, bytes | None] = {}
         self._ids = 0
+        self._shared: list[Shared] = []
+        self._order: list[bytes] = []  # the first keys of `_writes`, sorted. Scans add the others
+        self._record_us = _RECORD_US if view.rules >= versions.WITH_REDIS_LOAD else _OLD_RECORD_US
+        self.is_past = False
+        """True if the block reads at an older revision."""
+        self.has_wide_limits = view.rules >= versions.WITH_REDIS_LOAD and not isinstance(view, ReadView)
+        """True if the block may scan as many records as its work allows, and write `BLOCK_RECORDS_MAX`."""
+        if self.has_wide_limits:
+            view.budget.lift_counts()
+
+    def shared(self, root: bytes, now_ms: int, committed_ms: int, seed: int, *, writes: bool) -> Shared:
+        """Return the keys in these records. They can be used until `close`."""
+        shared = Shared(self, root, now_ms, committed_ms, seed, writes=writes)
+        shared.rules = self._view.rules
+        self._shared.append(shared)
+        return shared
+
+    def close(self) -> None:
+        """Free the keys of the block now. The garbage collector would free those of many blocks in one long step."""
+        while self._shared:
+            self._shared.pop().close()
 
     def get(self, key: bytes) -> bytes | None:
-        self.work.spend(_RECORD_US)
+        self.work.spend(self._record_us)
         packed = self._writes[key] if key in self._writes else self._view.get(key)
         if packed is None:
             return None
@@ -247,7 +334,7 @@ class _Records:
 
     def revision(self, key: bytes) -> int:
         packed = self._view.get(key)
-        self.work.spend(_RECORD_US)
+        self.work.spend(self._record_us)
         return 0 if packed is None else mod_revision_of(packed)
 
     def doubtful(self, root: bytes, watched: tuple[WatchedKey, ...], until_ms: int) -> tuple[WatchedKey, ...]:
@@ -275,40 +362,56 @@ class _Records:
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         budget = self._view.budget
         budget.begin()
-        for key, packed in budget.scanning(self._view.scan(start, end, reverse, self._writes_in(start, end))):
+        if self.has_wide_limits and len(self._writes) > _UNORDERED_MAX:
+            pairs = self._with_writes(start, end, reverse)
+        else:
+            pairs = self._view.scan(start, end, reverse, self._writes)
+        for key, packed in budget.scanning(pairs):
             yield key, packed[HEADER_BYTES:]
 
-    def _writes_in(self, start: bytes, end: bytes) -> dict[bytes, bytes | None]:
-        """Return the writes that a scan has to look through. Otherwise each scan of a large block would pass all."""
-        writes, order = self._writes, self._order
-        if len(writes) <= _UNSORTED_MAX or self._view.rules < versions.WITH_REDIS_LOAD:
-            return writes
+    def _with_writes(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the packed records of a range. The work does not grow with what the block has written elsewhere."""
+        order, writes = self._order, self._writes
         new = list(islice(reversed(writes), len(writes) - len(order)))
-        if len(new) * _INSERTED_SHARE > len(order):
-            order = self._order = self.work.sorted(writes)
+        insert_us = 1 + len(writes) // _MOVED_PER_US
+        if len(new) * insert_us > len(writes):
+            order[:] = self.work.sorted(writes)
         else:
-            for key in self.work.each(new, 1 + len(order) // _MOVED_PER_US):
+            for key in self.work.each(new, insert_us):
                 insort(order, key)
-        found = order[bisect_left(order, start) : bisect_left(order, end) if end else len(order)]
-        self.work.spend(len(found) // 8)
-        return {key: writes[key] for key in found}
+        last = None
+        written, stored = self._written(start, end, reverse), self._view.scan(start, end, reverse)
+        for key, packed in merge(written, stored, key=itemgetter(0), reverse=reverse):  # of equal keys, written first
+            if key == last or packed is None:
+                self.work.spend(1 + len(packed or b"") // BYTES_PER_US)
+            else:
+                yield key, packed
+            last = key
+
+    def _written(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield what the block has written in a range. Each step searches, because other scans add to `_order`."""
+        order = self._order
+        at = (bisect_left(order, end) if end else len(order)) - 1 if reverse else bisect_left(order, start)
+        while 0 <= at < len(order) and start <= (key := order[at]) and (not end or key < end):
+            yield key, self._writes[key]
+            at = bisect_left(order, key) + (-1 if reverse else 1)
 
     def put(self, key: bytes, value: bytes) -> None:
         too_large = len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
         if too_large and self._view.rules >= versions.WITH_WORK:
             raise RequestRefused(f"ERR this would make a record of more than {model.VALUE_BYTES_MAX} bytes")
-        self.work.spend(_RECORD_US + (len(key) + len(value)) // BYTES_PER_US)
+        self.work.spend(self._record_us + (len(key) + len(value)) // BYTES_PER_US)
         before = self._replaced(key)
         self._writes[key] = next_record(before, value, self._revision)
 
     def delete(self, key: bytes) -> None:
-        self.work.spend(_RECORD_US)
+        self.work.spend(self._record_us)
         self._replaced(key)
         self._writes[key] = None
 
     def count_keys(self, database: int) -> int:
         """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
-        self.work.spend(_RECORD_US + len(self._view.changes))
+        self.work.spend(self._record_us + len(self._view.changes))
         written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
         return redis_counts.after(self._view.redis_counts(), written).keys[database]
 
@@ -327,6 +430,8 @@ class _Records:
     def finish(self) -> None:
         """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""
         view = self._view
+        if len(self._writes) > model.BLOCK_RECORDS_MAX and self.has_wide_limits:
+            raise RequestRefused(_TOO_MANY_RECORDS)
         if len(self._writes) > _FEW_RECORDS:
             view.budget.begin()
             view.budget.count_replaced(len(self._writes), 0)

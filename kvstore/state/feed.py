@@ -33,6 +33,8 @@ from kvstore.work import pace, paced
 # records of a large deleted range are only here.
 _FRESH_BATCHES = 8
 _FRESH_BYTES = 48 * 1024 * 1024
+# The memory of a change without its records.
+_FRESH_CHANGE_BYTES = 256
 # Decoding a batch with 50,000 changes takes 5 ms. So a batch with more changes than this stays decoded while somebody
 # reads it in parts. Together, these batches have at most this many stored bytes; then the oldest one is dropped. With
 # short keys, a decoded batch takes four times its stored size.
@@ -138,6 +140,7 @@ class Feed:
             assert isinstance(first, int)
             assert isinstance(last, int)
             fresh = self._fresh
+            replaced_bytes += _FRESH_CHANGE_BYTES * len(overlay.changes)
             fresh.append(_Batch(first, last, events, overlay.changes, replaced_bytes))
             self._fresh_bytes += replaced_bytes
             while len(fresh) > _FRESH_BATCHES or (self._fresh_bytes > _FRESH_BYTES and len(fresh) > 1):

@@ -14,7 +14,7 @@ Rules:
 - Log time is the greatest stamp so far. Redis commands have their own time (`redis_time.py`).
 - A result is encoded once. The same bytes answer the client and are kept in its session.
 - `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
-  paused, reads and the storage have nothing of it. While a read is paused, it stays at its revision.
+  paused, reads and checkpoints have nothing of it. While a read is paused, it stays at its revision.
 
 Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may run in another thread, beside
 `apply` and `read`. The caller must not let them run during `restore` and `close`.
@@ -375,6 +375,8 @@ class Machine:
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
         redis_counts = view.redis_counts()
+        if self._version >= versions.WITH_REDIS_LOAD:  # an older program could not undo the steps after a crash
+            self._storage.write_ahead(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
             replaced_bytes -= records.epochs[-1].size_bytes

@@ -103,6 +103,8 @@ _INSERTED_MAX = 256
 # The storage writes an entry in one step, which cannot pause. With sorted keys, a large entry needs half the time.
 _UNSORTED_MAX = 2048
 _PACED_BYTES = 1024 * 1024
+# To bring the cache up to date cannot pause. After more changes, it is faster to empty it.
+_CACHED_CHANGES_MAX = 65_536
 
 _key_of = itemgetter(0)
 _Count = Callable[[int], None]
@@ -397,9 +399,10 @@ class Records:
             if batch is None:
                 record = layout.decode_batch_record(encoded)
                 check_format(record.format)
-                batch = self._batches[batch_key] = record.events, {}
-                for at in range(0, len(record.events), 3):
+                batch = record.events, {}
+                for at in paced(range(0, len(record.events), 3), 1):
                     batch[1].setdefault(record.events[at], []).append(at)
+                self._batches[batch_key] = batch
             return batch
         raise AssertionError(f"no batch in history made revision {revision}")
 
@@ -494,6 +497,9 @@ class Records:
             self._batches.clear()
         self.revision = overlay.revision
         self.compacted_revision = overlay.compacted_revision
+        if len(overlay.changes) > _CACHED_CHANGES_MAX:
+            self._hot, self._cold, self._hot_bytes = {}, {}, 0
+            return
         hot, cold = self._hot, self._cold
         size_bytes = self._hot_bytes
         for key, change in overlay.changes.items():
@@ -723,7 +729,14 @@ class ReadView(Overlay):
 
     def __init__(self, base: Records, leases: Leases, access: Access, version: int) -> None:
         super().__init__(base, leases, access, version)
-        revision = self.revision
+        self.go_to(self.revision)
+
+    def is_readable(self, revision: int) -> bool:
+        return self._base.compacted_revision <= revision <= self._base.revision
+
+    def go_to(self, revision: int) -> None:
+        """Read at this revision from now on. It must be readable."""
+        base, self.revision = self._base, revision
 
         def get(key: bytes) -> bytes | None:
             if base.revision == revision:

@@ -41,7 +41,7 @@ def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
             for block in request.blocks:  # type: ignore[union-attr]
                 parts += 1 + len(block.commands)
                 database = root + b"%d/" % block.database
-                keys += [database + command[1] for command in block.commands if len(command) > 1]
+                keys += [database + command[1] for command in block.commands[:_KEYS_MAX] if len(command) > 1]
         else:
             _add(keys, request)
     return keys[:_KEYS_MAX]

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, groupby, islice
 from typing import Any, Protocol
 
 from rocksdict import (
@@ -39,11 +39,12 @@ from rocksdict import (
 from kvstore.protocol.errors import StartupError
 from kvstore.state.gaps import Gaps
 from kvstore.state.tombstones import Marks, RecentDeletions
+from kvstore.state.undo import Undo
 from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
 from kvstore.system.disk import complete_fsyncs
 from kvstore.system.shortage import errno_in
-from kvstore.work import pace
+from kvstore.work import pace, paced_sorted
 
 
 class StorageFailed(OSError):
@@ -73,6 +74,13 @@ class Storage(Protocol):
         """Yield every pair in `[begin, end)`, in the order of keys or in reverse. Drop the iterator before `close`."""
 
     def batch(self) -> Batch: ...
+
+    def write_ahead(self, batch: Any) -> None:
+        """Do most of the work for a large batch now, in steps that may pause. Raises `StorageFailed`.
+
+        Nothing of it can be read, or survives a crash, before `write` gets the same batch. Write no other batch in
+        between. If this does not return, the storage can only be read and closed.
+        """
 
     def write(self, batch: Any) -> None:
         """Apply a batch that this storage has made. May pause before it changes anything. Raises `StorageFailed`."""
@@ -154,6 +162,11 @@ _WASTE_BYTES_MIN = 16 * 1024 * 1024
 _PACKED_AT_ONCE, _PACKED_BYTES_AT_ONCE = 2048, 1024 * 1024
 # The marks are stored under this prefix. No caller uses such keys.
 _AFTER_ALL_KEYS = b"\xff" * 8
+# After the marks come the old values of a batch that is written in steps (`undo.py`).
+_UNDO = _AFTER_ALL_KEYS + b"\xff"
+# RocksDB holds the interpreter while it writes, for up to 2 us a key. So a batch with more keys is written in steps.
+WRITTEN_AT_ONCE_MAX = 16_384
+_STEP_KEYS, _STEP_US_PER_KEY = 1024, 5
 
 # The names of our statistics, and those of RocksDB's properties.
 _PROPERTIES = {
@@ -282,6 +295,21 @@ class _RocksBatch:
         self._native.delete_range(begin, end)
         self.ranges.append((begin, end))
 
+    def take_steps(self) -> Iterator[dict[bytes, bytes | None]]:
+        """Take the changes of single keys out of this batch, and yield them in parts, in order. None: a deletion.
+
+        Keys in deleted ranges stay, because they have to be put after these. May pause.
+        """
+        written, ranges = self.written, self.ranges
+        keys = (key for key, _ in groupby(paced_sorted(chain(written, self.deleted))))
+        if ranges:
+            keys = (key for key in keys if not any(begin <= key < end for begin, end in ranges))
+        self._native, self.deleted = WriteBatch(raw_mode=True), []
+        for begin, end in ranges:
+            self._native.delete_range(begin, end)
+        while step := {key: written.pop(key, None) for key in islice(keys, _STEP_KEYS)}:
+            yield step
+
     def packed(self) -> WriteBatch:
         """Return the batch for RocksDB. May pause if it is large."""
         put, written = self._native.put, self.written
@@ -294,6 +322,20 @@ class _RocksBatch:
                 pace(1 + len(value) // 1024)
             pace(4 * len(written))  # the write is one step, so let it begin a slice if it is long
         return self._native
+
+
+def _batch_of(changes: dict[bytes, bytes | None]) -> _RocksBatch:
+    batch = _RocksBatch()
+    for key, value in changes.items():
+        if value is None:
+            batch.delete(key)
+        else:
+            batch.put(key, value)
+    return batch
+
+
+def _undo_key(step: int) -> bytes:
+    return _UNDO + step.to_bytes(4, "big")
 
 
 class _Moment:
@@ -334,6 +376,7 @@ class RocksStorage:
         "_path",
         "_recent",
         "_splits",
+        "_undo",
         "_write_options",
         "_writer",
     )
@@ -374,12 +417,41 @@ class RocksStorage:
         self._moment, self._recent = _Moment(), RecentDeletions()
         self._deleted = self._splits = 0
         stored = () if read_only else self._db.items(from_key=_AFTER_ALL_KEYS)
-        self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored)
+        self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored if key < _UNDO)
+        self._undo: Undo | None = None
         self._compactor = Compactor(self._db, _compact_options())
         for file in [] if read_only else self._db.live_files():
             if file["num_deletions"]:
                 work_bytes = file["num_deletions"] * _TOMBSTONE_WORK
                 self._compactor.owe("deletions", file["start_key"], file["end_key"], work_bytes)
+        try:
+            self._undo_steps(read_only)
+        except Exception as error:
+            self.close()
+            raise _failed(f"opening {path}", error) from error
+
+    def _undo_steps(self, read_only: bool) -> None:
+        """Undo the steps of a batch that was not written to its end. If nothing may be written, only hide them."""
+        number = 0
+        while (encoded := self._db.get(_undo_key(number))) is not None:
+            self._hide().load(encoded)
+            number += 1
+        if self._undo is not None and not read_only:
+            self.write(_batch_of(self._undo.values))
+
+    def _hide(self) -> Undo:
+        """Let reads see the old values of what the next steps change. Returns these."""
+        if self._undo is None:
+            self._undo = Undo()
+            old, present = self._undo.values, self._db.get
+
+            def get(key: Any, *options: Any) -> Any:
+                if isinstance(key, list):
+                    return [get(one) for one in key]
+                return old[key] if key in old else present(key, *options)
+
+            self._get = get
+        return self._undo
 
     def get(self, key: bytes, /) -> bytes | None:
         try:
@@ -406,7 +478,10 @@ class RocksStorage:
         options.set_max_skippable_internal_keys(skipped_max)
         return self._db.iter(options)
 
-    def _scan_up(self, begin: bytes, end: bytes) -> Iterator[Pair]:
+    def _scan_up(self, begin: bytes, end: bytes, with_steps: bool = False) -> Iterator[Pair]:
+        if self._undo is not None and not with_steps:
+            yield from self._undo.scan(self._scan_up(begin, end, True), begin, end, False)
+            return
         moment, edges, position, jumps = self._moment, self._edges, begin, 0
         moment.scans += 1
         try:
@@ -453,14 +528,17 @@ class RocksStorage:
             if jumps:
                 self._compactor.owe("scans", begin, position, jumps * _JUMP_WORK)
 
-    def _scan_down(self, begin: bytes, end: bytes) -> Iterator[Pair]:
+    def _scan_down(self, begin: bytes, end: bytes, with_steps: bool = False) -> Iterator[Pair]:
+        if self._undo is not None and not with_steps:
+            yield from self._undo.scan(self._scan_down(begin, end, True), begin, end, True)
+            return
         # rocksdict 0.3 ignores a lower bound, and an iterator that goes down looks one key ahead. So it would walk over
         # what was deleted below the range. To prevent that, read the two lowest pairs upwards, and stop above them.
         moment = self._moment
         moment.scans += 1
         try:
             cursor = self._cursor(end, _SKIPPED_MAX)  # before the first pause
-            lowest = list(islice(self._scan_up(begin, end), 2))
+            lowest = list(islice(self._scan_up(begin, end, True), 2))
             if len(lowest) == 2:
                 yield from self._scan_down_to(moment, cursor, lowest[1][0], end)
         except DbClosedError as error:
@@ -615,8 +693,31 @@ class RocksStorage:
     def batch(self) -> _RocksBatch:
         return _RocksBatch()
 
+    def write_ahead(self, batch: _RocksBatch) -> None:
+        if len(batch.written) + len(batch.deleted) <= WRITTEN_AT_ONCE_MAX:
+            return
+        for changes in batch.take_steps():
+            try:
+                old = dict(zip(changes, self._db.get(list(changes)), strict=True))
+            except Exception as error:
+                raise _failed("reading", error) from error
+            step = _batch_of(changes)
+            packed, undo = step.packed(), self._hide()
+            packed.put(_undo_key(undo.steps), encoded := undo.add(old))
+            self._write(step, packed)
+            pace(_STEP_US_PER_KEY * len(changes) + len(encoded) // 256)
+
     def write(self, batch: _RocksBatch) -> None:
-        gaps, packed = self._gaps, batch.packed()
+        packed, undo = batch.packed(), self._undo
+        if undo is not None:
+            for number in range(undo.steps):
+                packed.delete(_undo_key(number))
+        self._write(batch, packed)
+        if undo is not None:
+            self._undo, self._get = None, self._db.get
+
+    def _write(self, batch: _RocksBatch, packed: WriteBatch) -> None:
+        gaps = self._gaps
         try:
             if self._moment.scans:
                 moment, self._moment = self._moment, _Moment()
