@@ -47,7 +47,7 @@ from kvstore.gateway.store import (
 )
 from kvstore.gateway.texts import RUN_LUA
 from kvstore.protocol.addresses import is_loopback
-from kvstore.protocol.errors import KvError, OutcomeUnknown
+from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError, wrong_count
@@ -588,8 +588,7 @@ class Connection(asyncio.Protocol):
         except CommandError as wrong:
             reply = self.told(error(wrong.text))
         except KvError as failure:
-            is_unknown = isinstance(failure, OutcomeUnknown)  # that does not matter for a read
-            reply = self.told(loading(failure.message) if is_unknown else error_reply(failure))
+            reply = self.told(error_reply(failure))
         self.running_bytes = before_bytes
         if not self._is_refused:
             self.renew()  # for the commands that came together with this one

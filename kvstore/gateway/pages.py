@@ -7,11 +7,12 @@ Each page is a short request, and has its own time: a read of a million members 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import TIMEOUT_S, Store, refusal
+from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import AT, Block, RunCommands
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
@@ -35,14 +36,47 @@ def has_pages(args: Command) -> bool:
     return name in _SCANS or (name in _RANGES and {option.upper() for option in args[4:]} <= {b"WITHSCORES", b"REV"})
 
 
+class Snapshot:
+    """The keys of the store as they are when `begin` is called. They can be read until history is compacted."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.revision = self._at_ms = 0
+
+    async def begin(self) -> None:
+        """Choose the moment. It comes from the log, so that all nodes agree on which keys have expired by then.
+
+        Raises `CommandError` and `Refused`, or `Unavailable` if the store does not answer.
+        """
+        request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
+        until = asyncio.get_running_loop().time() + TIMEOUT_S
+        answer = answers.AGAIN
+        while answer == answers.AGAIN:
+            timeout_s = max(0.001, until - asyncio.get_running_loop().time())
+            try:
+                result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
+            except OutcomeUnknown as unknown:  # it changes nothing
+                raise Unavailable(unknown.message) from unknown
+            answer, self.revision = result.answers[0], result.revision
+        seconds, microseconds = map(int, _unless_error(answer).split()[2::2])
+        self._at_ms = 1000 * seconds + microseconds // 1000
+
+    async def ask(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
+        """Run commands that read, and return what `Store.ask` answers."""
+        block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
+        answer, until = answers.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
+        while answer == answers.CHANGED:
+            answer, _ = await self._store.ask(block, writes=False, until=until)
+        return answer
+
+
 class Pages:
     """Reads one command."""
 
     def __init__(self, store: Store, database: int, protocol: int) -> None:
-        self._store = store
+        self._snapshot = Snapshot(store)
         self._database = database
         self._protocol = protocol
-        self._revision = self._at_ms = 0
         self._count = COUNT_MAX  # of the next page
 
     async def read(self, args: Command, grown: Callable[[int], object]) -> bytes:
@@ -51,7 +85,7 @@ class Pages:
         `grown` gets the size of each page in bytes. It may raise, to end the read.
         """
         name = args[0].upper()
-        await self._begin()
+        await self._snapshot.begin()
         parts, count, size_bytes = [], 0, 0
         async for elements, part in self._scan(name, args[1]) if name in _SCANS else self._range(name, args):
             parts.append(part)
@@ -62,18 +96,6 @@ class Pages:
             grown(len(part))
         kind = _RESP3_KINDS.get(name, b"*") if self._protocol == 3 else b"*"
         return b"".join([b"%b%d\r\n" % (kind, count // 2 if kind == b"%" else count), *parts])
-
-    async def _begin(self) -> None:
-        """Choose the moment. It comes from the log, so that all nodes agree on which keys have expired by then."""
-        request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
-        until = asyncio.get_running_loop().time() + TIMEOUT_S
-        answer = answers.AGAIN
-        while answer == answers.AGAIN:
-            timeout_s = max(0.001, until - asyncio.get_running_loop().time())
-            result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
-            answer, self._revision = result.answers[0], result.revision
-        seconds, microseconds = map(int, _unless_error(answer).split()[2::2])
-        self._at_ms = 1000 * seconds + microseconds // 1000
 
     async def _scan(self, name: bytes, argument: bytes) -> AsyncIterator[Page]:
         """Yield the pages of a command whose only argument is a key, or the pattern of KEYS."""
@@ -103,8 +125,7 @@ class Pages:
 
     async def _ask(self, *args: bytes) -> bytes | None:
         """Return the reply to a command. Returns None if it is too large: the next page is smaller then."""
-        block = Block(self._database, self._protocol, ((AT, b"%d" % self._revision), args), (), self._at_ms)
-        answer, _ = await self._store.ask(block, writes=False, until=asyncio.get_running_loop().time() + TIMEOUT_S)
+        answer = await self._snapshot.ask(self._database, self._protocol, [args])
         if answer == answers.TOO_LARGE and self._count > 1:
             self._count //= 2
             return None

@@ -32,6 +32,7 @@ from kvstore.gateway.contention import Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
+from kvstore.gateway.pages import Snapshot
 from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Question, Run, Task
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
@@ -39,6 +40,7 @@ from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Block, WatchedKey
 from kvstore.redis import answers
 from kvstore.redis.errors import CommandError
+from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import error
 
 # After this time, a batch tries without a turn. The turns of a hundred gateways take less.
@@ -50,6 +52,8 @@ _SLOW_S = 0.25
 # When a sandbox is killed. Lua itself stops a script after 4 s, if it can. If runs go together, the others must still
 # have time to run alone.
 _ALONE_S, _TOGETHER_S = 4.2, 1.5
+# A large read has more time than other commands: if its client gives up and sends it again, that does no harm.
+_READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
 _LATE = not_run(
     "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
 )
@@ -65,11 +69,16 @@ class Runner:
         self._cursors = cursors
         self._lines = Lines(store.root)
         self._workers: dict[asyncio.Task[Any], Line] = {}
+        self._reads: set[asyncio.Task[None]] = set()
 
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
         if run.until <= loop.time():  # otherwise the runs that go together with it would have no time either
             loop.call_soon(run.answered, not_run("its time was over before its script could start"), NO_REVISION)
+            return
+        if not run.watched and all(_only_reads(command[0]) for command in run.commands):
+            self._reads.add(reading := loop.create_task(self._read(run)))
+            reading.add_done_callback(self._reads.discard)
             return
         line = self._lines.of(run)
         line.waiting.append(run)
@@ -92,6 +101,25 @@ class Runner:
         for worker, line in self._workers.items():
             line.waiting.clear()
             worker.cancel()
+        for reading in self._reads:
+            reading.cancel()
+
+    async def _read(self, run: ScriptRun) -> None:
+        """Do a run that only reads. It reads a snapshot, so it needs no turn, and no writer can make it run again."""
+        snapshot, parts = Snapshot(self._store), [Part(run.database, run.protocol, run.commands, run.keys)]
+        try:
+            await snapshot.begin()
+        except (KvError, CommandError) as failure:
+            run.answered(error_reply(failure) if isinstance(failure, KvError) else error(failure.text), NO_REVISION)
+            return
+        task = Run(self._store.root, self._store.chance.getrandbits(62), parts)
+        until = asyncio.get_running_loop().time() + _READ_S
+        outcome = await self._carry_out(task, until, _READ_IN_SANDBOX_S, snapshot)
+        if isinstance(outcome, Done):
+            run.answered(outcome.replies[0], snapshot.revision)
+        else:
+            assert isinstance(outcome, Failed), "the keys of a snapshot do not change"
+            run.answered(outcome.reply, NO_REVISION)
 
     def _go_on(self, line: Line) -> None:
         if line.worker is None and line.waiting:
@@ -226,7 +254,7 @@ class Runner:
         answer, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
         return answer != answers.CHANGED
 
-    async def _carry_out(self, task: Task, until: float, limit_s: float) -> Outcome:
+    async def _carry_out(self, task: Task, until: float, limit_s: float, snapshot: Snapshot | None = None) -> Outcome:
         """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its answer."""
         loop = asyncio.get_running_loop()
         try:
@@ -236,7 +264,9 @@ class Runner:
                     return Failed(_LATE)
                 slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
                 try:
-                    outcome = await sandbox.run(task, partial(self._answer, until=until), min(limit_s, left_s))
+                    outcome = await sandbox.run(
+                        task, partial(self._answer, until=until, snapshot=snapshot), min(limit_s, left_s)
+                    )
                 finally:
                     slow.cancel()
         except KvError as failure:
@@ -244,7 +274,9 @@ class Runner:
         # If others have taken most of its time, it is not the fault of the script, and the client may try again.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
-    async def _answer(self, question: Question, until: float) -> bytes:
+    async def _answer(self, question: Question, until: float, snapshot: Snapshot | None) -> bytes:
+        if question.kind == "store" and snapshot is not None:
+            return await snapshot.ask(question.database, 3, question.commands)
         if question.kind == "store":
             block = Block(question.database, 3, tuple(map(tuple, question.commands)))
             return (await self._store.ask(block, writes=False, until=until))[0]
@@ -258,3 +290,9 @@ class Runner:
             return error_reply(failure)
         except CommandError as damaged:
             return error(damaged.text)
+
+
+def _only_reads(name: bytes) -> bool:
+    """Return whether a command surely changes nothing. Scripts may."""
+    command = COMMANDS.get(name.upper())
+    return command is not None and not command.writes

@@ -664,7 +664,7 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 AT = b"_AT"
 """If the block of a read begins with the command `_AT revision`, it reads the keys as they were at this revision. This
-command has no reply."""
+command has no reply. If such a block has to go through the log, it gets `answers.CHANGED`: send it as a read again."""
 
 
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):

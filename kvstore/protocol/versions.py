@@ -18,6 +18,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 9 | the cluster knows the time of its last backup |
 | | a time to live in `Put` and `Append` |
 | 10 | Redis commands know the version of their entry |
+| | large Redis commands: uploads, wider limits, smaller numbers for their work; the storage writes them in steps |
 | | DBSIZE does not read the keys, and counts those that have expired until they are deleted |
 | | the commands `_ENDS` and `_MEMBERS_AT`, with which scripts need fewer requests |
 | | the leader defers blocks of Redis commands during a turn |

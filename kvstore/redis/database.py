@@ -23,7 +23,7 @@ from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.counts import Allowance
 from kvstore.redis.cuts import GARBAGE
 from kvstore.redis.errors import CommandError, wrong_type
-from kvstore.redis.table import Large, Table
+from kvstore.redis.table import SMALL_BYTES_MAX, Large, Table
 from kvstore.redis.view import TimeNotCommitted, View
 from kvstore.work import paced
 
@@ -42,6 +42,8 @@ _COPIED_BYTES_PER_US = 4096
 # A request keeps the names of its keys and its messages. They count as work, so that they take at most about 50 MiB.
 _KEPT_BYTES_PER_US = 32
 _FEW_KEYS = 256
+# To pass the members of a small table in its record. A string is passed at once.
+_PASSED_BYTES_PER_US = 512
 # One request may delete this much in each of the databases.
 _PORTION_BYTES = 1024 * 1024
 # The largest size of a message in its record, without channel and payload.
@@ -86,6 +88,15 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     leapt_ms: int | None = 0
 
 
+class _Head(Struct, array_like=True, gc=False):
+    """The first fields of `Stored`. The body is not decoded."""
+
+    kind: int
+    body: msgspec.Raw
+    deadline_ms: int = 0
+
+
+_decode_head = msgspec.msgpack.Decoder(_Head).decode
 _encode = msgspec.msgpack.Encoder().encode
 decode_record = msgspec.msgpack.Decoder(Stored).decode
 _EVENTS = "notify-keyspace-events"
@@ -444,6 +455,24 @@ class Database:
                 yield key
             elif key.deadline_ms > self.shared.committed_ms:
                 raise TimeNotCommitted
+
+    def names(self, start: bytes) -> Iterator[bytes]:
+        """Yield the names of the keys that `scan` yields. This takes half the time."""
+        if self.shared.rules < versions.WITH_REDIS_LOAD:
+            yield from (key.name for key in self.scan(start))
+            return
+        self.save()
+        prefix, now_ms, spend = self.prefix, self.now_ms, self._work.spend
+        for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
+            spend(1 + min(len(record), SMALL_BYTES_MAX) // _PASSED_BYTES_PER_US)
+            name = record_key[len(prefix) :]
+            if 0 < _decode_head(record).deadline_ms <= now_ms:
+                deadline_ms = self._key_of(name, record).deadline_ms  # a leap of the time may have moved it
+                if self.shared.committed_ms < deadline_ms <= now_ms:
+                    raise TimeNotCommitted
+                if deadline_ms <= now_ms:
+                    continue
+            yield name
 
     # --- the ends of commands and requests ----------------------------------------------------------------------------
 

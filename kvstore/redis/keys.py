@@ -26,7 +26,7 @@ NAMES = {
     Kind.SORTED_SET: "zset",
     Kind.STREAM: "stream",
 }
-# One request may replace 25,000 records, and a key has up to three.
+# Other writes wait for about 0.1 s while this many keys are deleted.
 FLUSHED_MAX = 5_000
 
 
@@ -246,18 +246,18 @@ def keys(db: Database, args: Args) -> Reply:
     fits = matcher(db.shared.view, args[0])
     start = literal_start(args[0])
     found = []
-    for key in db.scan(start):
-        if not key.name.startswith(start):
+    for name in db.names(start):
+        if not name.startswith(start):
             break
-        if fits(key.name):
-            found.append(key.name)
+        if fits(name):
+            found.append(name)
     return found
 
 
 @command("SCAN", -2, NO_KEYS)
 def scan(db: Database, args: Args) -> Reply:
     wanted = page(db.shared.view, args)
-    found, cursor = cut((key.name for key in db.scan(wanted.start)), wanted.count)
+    found, cursor = cut(db.names(wanted.start), wanted.count)
     names = [name for name in found if wanted.fits(name)]
     if wanted.kind:
         kinds = [db.find(name) for name in names]

@@ -9,6 +9,7 @@ from itertools import islice
 from msgspec import Struct
 
 from kvstore.protocol.model import INT64_MAX
+from kvstore.protocol.versions import WITH_REDIS_LOAD
 from kvstore.redis.database import Database, Key, Kind
 from kvstore.redis.errors import CommandError, syntax_error, wrong_type
 from kvstore.redis.numbers import integer, natural, random_count, real, write_real
@@ -116,10 +117,18 @@ def _increase(db: Database, name: bytes, member: bytes, increment: float, option
     return score
 
 
+# To remove the lowest member takes a search for the next one. If ZREM has more members, it removes the lowest one last.
+_REMOVED_IN_ORDER_MAX = 256
+
+
 @command("ZREM", -3, writes=True)
 def zrem(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.SORTED_SET)
-    removed = 0 if key is None else sum([remove(key, member) for member in args[1:]])
+    members = args[1:]
+    if key is not None and len(members) > _REMOVED_IN_ORDER_MAX and db.shared.rules >= WITH_REDIS_LOAD:
+        lowest = next(scan(key))[0]
+        members = db.shared.view.work.sorted(members, key=lambda member: member == lowest)
+    removed = 0 if key is None else sum([remove(key, member) for member in members])
     if removed:
         db.notify("z", "zrem", args[0])
     return removed

@@ -52,7 +52,8 @@ BYTES_PER_US = 256
 # A usual transaction or Redis command takes a tenth of this.
 _CHEAP_US = 500
 # When an entry has changed this many records, the rest of its requests are sent back. The storage writes an entry in
-# one step, which cannot pause. With the largest request on top, this takes about 50 ms.
+# one step, which cannot pause. With the largest transaction on top, this takes about 50 ms. Only Redis commands
+# can change more, and these are written in steps (`Storage.write_ahead`).
 CHANGES_PER_ENTRY_MAX = 16_384
 # A request is also sent back if its entry would replace more than this: a quarter more than one request may. The
 # storage writes an entry in one step, which cannot pause.

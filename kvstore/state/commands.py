@@ -151,6 +151,8 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             answer = _OVER_WORK_LIMIT if view.rules >= versions.WITH_REDIS_LOAD else _TOO_MUCH_WORK
             if not isinstance(view.budget.too_much_work(), Refused):
                 answer = answers.AGAIN
+            elif not moment.writes:  # the gateway can read it in parts
+                answer = answers.TOO_LARGE
         except RequestRefused as error:
             answer = answers.REFUSED + error.text.encode()
         except Refused as refusal:
@@ -172,7 +174,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
 
 
 def _is_full(view: Overlay) -> bool:
-    """Return True if an entry takes no further block, because the storage could not write it in one short step."""
+    """Return True if an entry takes no further block, because it would take too much memory, or too long to write."""
     budget = view.budget
     return budget.limits_entry and (
         len(view.changes) > CHANGES_PER_ENTRY_MAX or budget.written_bytes > _ENTRY_BYTES_MAX
@@ -192,6 +194,8 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
                 return _run_block(view, records, root, replace(block, commands=block.commands[1:]), rights, moment)
             finally:
                 view.go_to(present)
+        case (model.AT, _) if moment.writes:
+            return answers.CHANGED
         case (uploads.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
             shared = _for_uploads(records, root, rights, moment)
             is_added = uploads.add(shared, b"%d/%b" % (rights.number, name[:32]), int(number[:9]), piece)
@@ -292,7 +296,19 @@ def _are_unchanged(
 class _Records:
     """The records as the commands of one block see them (`kvstore/redis/view.py`)."""
 
-    __slots__ = ("_before", "_ids", "_order", "_record_us", "_revision", "_shared", "_view", "_writes", "has_wide_limits", "is_past", "work",)
+    __slots__ = (
+        "_before",
+        "_ids",
+        "_order",
+        "_record_us",
+        "_revision",
+        "_shared",
+        "_view",
+        "_writes",
+        "has_wide_limits",
+        "is_past",
+        "work",
+    )
 
     def __init__(self, view: Overlay) -> None:
         self._view = view

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from random import Random
 
 import pytest
 
-from kvstore.gateway.requests import COMMAND_BYTES_MAX, Command, Requests
+from kvstore.gateway.requests import ARGUMENT_BYTES_MAX, Command, Oversized, Requests
 
 
 def _array(*args: bytes) -> bytes:
@@ -52,10 +53,26 @@ def test_what_is_no_command_ends_the_connection(data: bytes, error: str) -> None
     assert requests.feed(_array(b"FLUSHALL")) == []
 
 
-def test_one_command_cannot_fill_the_memory() -> None:
-    requests, fed = Requests(), 0
-    requests.feed(b"*1000\r\n")
-    while not requests.error:
-        requests.feed(_array(b"x" * 1_000_000)[4:])
-        fed += 1_000_000
-    assert fed < COMMAND_BYTES_MAX + 2_000_000
+@pytest.mark.parametrize(
+    ("args", "held_max"),
+    [
+        ((b"SET", b"a", b"x" * 7_000_000), 1000),
+        ((b"SET", b"a", b"\r\n" * (ARGUMENT_BYTES_MAX // 2 + 1), b"EX", b"1"), 1000),
+        ((b"RPUSH", *[b"x" * 100_000] * 40), 1_200_000),
+    ],
+    ids=["last", "middle", "sum"],
+)
+def test_a_command_that_is_too_large_is_not_kept(
+    args: tuple[bytes, ...], held_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.gateway.requests.BLOCK_BYTES_MAX", 1_000_000)
+    whole = _array(b"PING") + _array(*args)
+    data = whole + _array(b"PING")
+    for cuts in (range(0, len(data), 250_001), *[(0, 100, len(whole) + more) for more in (-2, -1, 0, 1)]):
+        requests, found = Requests(), list[Command]()
+        for begin, end in pairwise([*cuts, len(data)]):
+            found += requests.feed(data[begin:end])
+            assert requests.held_bytes < held_max or isinstance(cuts, tuple)
+        assert found[::2] == [[b"PING"]] * 2
+        assert isinstance(found[1], Oversized) or (isinstance(cuts, tuple) and len(args) > 5)  # `uploads` refuses it
+        assert not requests.error

@@ -15,15 +15,18 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from kvstore.gateway.requests import ARGUMENT_BYTES_MAX
 from kvstore.protocol.model import (
-    COMMANDS_MAX,
+    BLOCK_ARGUMENTS_MAX,
+    BLOCK_BYTES_MAX,
+    BLOCK_COMMANDS_MAX,
+    BLOCK_RECORDS_MAX,
     REPLACED_BYTES_MAX,
-    REPLACED_MAX,
-    REQUEST_BYTES_MAX,
-    SCANNED_MAX,
+    SCANNED_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
 from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
+from kvstore.redis.reply import REPLY_BYTES_MAX
 from kvstore.work import WORK_US_MAX
 from tests.cluster.harness import ROOT
 from tests.fakes.gateway import OwnGateway, RedisClient
@@ -186,17 +189,20 @@ def _table(first: str, second: str, rows: Iterable[tuple[str, str]]) -> str:
 
 def limits() -> str:
     """Return a table of the limits that a program can meet."""
-    changed = f"{REPLACED_MAX:,} records, or {REPLACED_BYTES_MAX >> 20} MiB of them"
     rows = {
         "the value of a string": f"{STRING_BYTES_MAX:,} bytes",
         "a member of another type, such as a field with its value": f"{VALUE_BYTES_MAX >> 20} MiB",
         "the name of a key": f"{KEY_NAME_BYTES_MAX:,} bytes",
-        "a command, or a whole transaction": f"{REQUEST_BYTES_MAX >> 10:,} KiB, and {COMMANDS_MAX:,} commands",
-        "what a command, a transaction or a script writes and deletes": f"{changed}. Each member of a large key is a "
-        "record. In a sorted set, it is two",
-        "the work of a command or transaction": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
-        f"(architecture.md#work-is-counted-and-cut-into-slices). If it writes, also {SCANNED_MAX:,} members that it "
-        "reads, and about 50 MiB that it makes and replaces",
+        "a command, a whole transaction, or the writes of a script": f"{BLOCK_BYTES_MAX >> 20} MiB, "
+        f"{BLOCK_COMMANDS_MAX:,} commands and {BLOCK_ARGUMENTS_MAX:,} arguments",
+        "the work of each of these, if it writes": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
+        "(architecture.md#work-is-counted-and-cut-into-slices). Most large writes meet this limit first: see below",
+        "what it writes and deletes": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is a record. In a "
+        "sorted set, it is two. A time to live is one more",
+        "the bytes of its records": f"{SCANNED_BYTES_MAX >> 20} MiB that it reads, {REPLACED_BYTES_MAX >> 20} MiB that "
+        "it replaces or deletes, and about 50 MiB that it makes and replaces together",
+        "an argument of a script": f"{ARGUMENT_BYTES_MAX >> 20} MiB",
+        "a reply": f"{REPLY_BYTES_MAX >> 20} MiB",
         "a pattern": "about 6,000 bytes. With a member of 1 MiB, about 30 bytes",
         "a message of `PUBLISH`": "1 MiB with its channel",
     }

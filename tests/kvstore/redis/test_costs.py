@@ -6,9 +6,11 @@ import tracemalloc
 
 import pytest
 
+from kvstore import work
 from kvstore.protocol import model
 from kvstore.redis import answers
-from tests.kvstore.redis.test_state import Node, block
+from kvstore.redis.view import STEP_US
+from tests.kvstore.redis.test_state import ROOT, Node, block
 
 LARGE = "x" * 1_000_000
 NUMBERS = " ".join(map(str, range(200)))
@@ -51,7 +53,10 @@ def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
 )
 def test_work_in_memory_counts(commands: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "SCANNED_MAX", 1000)
-    assert Node().run(block(*commands))[0].startswith(answers.REFUSED + b"ERR this needs too much time")
+    refusal = answers.REFUSED + b"ERR this needs too much time"
+    assert Node().do(model.RunCommands(ROOT, (block(*commands),)), version=9).answers[0].startswith(refusal)
+    monkeypatch.setattr(work, "WORK_US_MAX", 1000 * STEP_US)  # since version 10, only the work bounds these steps
+    assert Node().run(block(*commands))[0].startswith(refusal)
 
 
 def test_the_blocks_of_a_read_share_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -112,7 +112,7 @@ def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
     node.now_ms += 20
     watched = (WatchedKey(0, b"a", 0),)
     assert node.run(block("INCR a", watched=watched, at_ms=began_ms)) == [answers.CHANGED]
-    assert node.run(block("INCR a", watched=watched, at_ms=node.now_ms)) == [b":1\r\n"]
+    assert node.run(block("INCR a", watched=watched, at_ms=node.now_ms), block("GET a")) == [b"", b"$1\r\n1\r\n"]
 
 
 def test_a_time_to_live_counts_from_the_moment_when_a_script_takes_effect() -> None:
@@ -170,9 +170,10 @@ def test_commands_of_a_script_do_again_what_they_did_before() -> None:
         node = Node()
         node.run(block("SADD s " + " ".join(map(str, range(100)))))
         node.now_ms += 5000  # the script has waited for a while
-        chosen.add(tuple(node.run(block("SPOP s", "SPOP s", "XADD x * f v", at_ms=1_000_007, seed=42))))
+        node.run(block("SPOP s", "SPOP s", "XADD x * f v", at_ms=1_000_007, seed=42))
+        chosen.add(node.run(block("SMEMBERS s", "XRANGE x - +"))[0])
     assert len(chosen) == 1
-    assert chosen.pop()[0].endswith(b"$9\r\n1000007-0\r\n")
+    assert b"$9\r\n1000007-0\r\n" in chosen.pop()
 
 
 def test_replies_that_are_too_large_change_nothing() -> None:
@@ -194,13 +195,15 @@ def test_blocks_that_find_no_room_in_the_result_are_sent_again() -> None:
     assert node.look(block("EXISTS n")) == [b":0\r\n"]
 
 
-def test_a_block_may_not_touch_too_many_records() -> None:
+def test_a_block_may_not_touch_too_many_records(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node()
-    for part in range(0, 30_000, 10_000):
-        node.run(block(*[f"SET {number} v" for number in range(part, part + 10_000)]))
-    (answer,) = node.run(block("FLUSHDB"))
-    assert answer.startswith(answers.REFUSED + b"ERR one request may delete or replace 25000 records")
-    assert node.look(block("DBSIZE")) == [b":30000\r\n"]
+    node.run(block(*[f"SET {number} v" for number in range(2000)]))
+    for limit in ("REPLACED_MAX", "BLOCK_RECORDS_MAX"):
+        monkeypatch.setattr(model, limit, 1999)
+    (answer,) = node.do(RunCommands(ROOT, (block("FLUSHDB"),)), version=9).answers
+    assert answer.startswith(answers.REFUSED + b"ERR one request may delete or replace 1999 records")
+    assert b"may write and delete" in node.run(block("FLUSHDB"))[0]
+    assert node.look(block("DBSIZE")) == [b":2000\r\n"]
 
 
 def test_access_keys_count_for_each_block() -> None:
