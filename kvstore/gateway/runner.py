@@ -106,13 +106,13 @@ class Runner:
 
     async def _read(self, run: ScriptRun) -> None:
         """Do a run that only reads. It reads a snapshot, so it needs no turn, and no writer can make it run again."""
-        snapshot, parts = Snapshot(self._store), [Part(run.database, run.protocol, run.commands, run.keys)]
+        snapshot = Snapshot(self._store)
         try:
             await snapshot.begin()
         except (KvError, CommandError) as failure:
             run.answered(error_reply(failure) if isinstance(failure, KvError) else error(failure.text), NO_REVISION)
             return
-        task = Run(self._store.root, self._store.chance.getrandbits(62), parts)
+        task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts)
         until = asyncio.get_running_loop().time() + _READ_S
         outcome = await self._carry_out(task, until, _READ_IN_SANDBOX_S, snapshot)
         if isinstance(outcome, Done):

@@ -18,8 +18,9 @@ from kvstore.client.url import Credentials
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.gateway import Gateway
-from kvstore.gateway.requests import COMMAND_BYTES_MAX, Requests
+from kvstore.gateway.requests import Requests
 from kvstore.gateway.sandbox import Sandboxes
+from kvstore.protocol.model import BLOCK_BYTES_MAX
 from kvstore.system.descriptors import shares_of
 from tests.fakes.gateway import OwnSandbox, _encode
 from tests.kvstore.server.test_access import ALL, SECRET, served
@@ -153,10 +154,10 @@ async def test_a_command_cannot_ask_for_countless_replies(tmp_path: Path) -> Non
 
 def test_a_command_of_many_large_arguments_is_refused_early() -> None:
     requests, argument = Requests(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
-    data = b"*100\r\n" + argument * (COMMAND_BYTES_MAX // 1_000_000 + 1)
+    data = b"*100\r\n" + argument * (BLOCK_BYTES_MAX // 1_000_000 + 1)
     for at in range(0, len(data), 1000):
         requests.feed(data[at : at + 1000])
-    assert "a command may have" in requests.error
+    assert "may have 32 MiB" in requests.oversized
     assert not requests.held_bytes
 
 
