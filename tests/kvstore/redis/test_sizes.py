@@ -24,7 +24,8 @@ def _block(text: str, count: int) -> Block:
     [
         *[(120_000, "PING", command) for command in (_SET, "RPUSH l (m#)")],
         *[(120_000, _SET, command) for command in ("SUNIONSTORE t s", "SDIFFSTORE t s no", "COPY s t")],
-        *[(80_000, "PING", command) for command in ("HSET h (f# v)", "MSET (k# v)")],
+        (80_000, "PING", "HSET h (f# v)"),
+        (50_000, "PING", "MSET (k# v)"),
         (80_000, "RPUSH l (#)", "SORT l STORE t"),
         (50_000, "PING", _SORTED),
         *[(50_000, _SORTED, command) for command in ("ZUNIONSTORE t 1 z", "ZINTERSTORE t 1 z")],
