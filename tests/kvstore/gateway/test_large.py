@@ -133,7 +133,7 @@ def test_an_upload_has_the_rights_of_its_client() -> None:
     assert node.run(_upload(node, block("SET mine:1 1"))) == [b"+OK\r\n"]
     assert b"NOPERM" in node.run(_upload(node, block("SET mine:1 2", "SET other 1")))[0]
     runs = _upload(node, block("SET mine:1 3"))  # not even an admin can run it
-    assert node.do(Call(RunCommands(ROOT, (runs,)), actor=1)).answers[0].endswith(uploads.GONE.encode())
+    assert node.do(Call(RunCommands(ROOT, (runs,)), actor=NODE + 1)).answers[0].endswith(uploads.GONE.encode())
     node.do(Call(SetAccess(model.ANYBODY, False, rights, ()), actor=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]
 
