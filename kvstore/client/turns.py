@@ -197,7 +197,9 @@ class Turn:
     and its next request meets the same failure. `took_s` is how long the last attempt took.
     """
 
-    def __init__(self, client: TurnCalls, chance: Random) -> None:
+    def __init__(self, client: TurnCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
+        """`was_needed` is called after each turn during which others wanted to write its keys."""
+        self._was_needed = was_needed
         self._client = client
         self._chance = chance
         self._parts: list[TakeTurn] = []
@@ -230,7 +232,7 @@ class Turn:
         """End the turn, if there is one. Does not wait for the answer."""
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:
-            _end(self._client, part, commit)
+            _end(self._client, part, commit, self._was_needed)
 
     async def _ask(
         self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, took_s: float
@@ -263,12 +265,18 @@ def _send(client: TurnCalls, request: TurnRequest, timeout_s: float) -> ReadCall
     return call
 
 
-def _end(client: TurnCalls, turn: TakeTurn, commit: WriteCall | None) -> None:
+def _end(
+    client: TurnCalls, turn: TakeTurn, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
+) -> None:
+    def ended(done: asyncio.Future[object]) -> None:
+        if not done.cancelled() and not done.exception() and cast(DoneResult, done.result()).count:
+            was_needed()
+
     seq = commit.seq if commit and commit.session and commit.session.id == turn.session else 0
     # If this fails, the turn ends when its time is over.
     with suppress(Unavailable):
         call = _send(client, EndTurn(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
-        call.future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        call.future.add_done_callback(ended)
 
 
 async def changed_key(client: TurnCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:

@@ -8,7 +8,8 @@ A key is *contested* if a script could not commit because of it: another client 
   gets a line of its own. If it loses there again, that line learns the key.
 - A line that has contested keys takes a turn for them before each batch (`runner.py`).
 
-After `_REMEMBERED_S`, all of this is forgotten. During a turn, nobody can see whether it is still needed.
+If no turn was needed for `_QUIET_S`, all of this is forgotten. That also happens after `_REMEMBERED_S`, so that scripts
+do not stay in a line which they no longer need.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ from kvstore.gateway.store import Answered
 from kvstore.protocol.model import WatchedKey
 from kvstore.protocol.turns import TURN_KEYS_MAX
 
-# If a key stays contested, one batch is lost in this time. That is about one of some hundred.
-_REMEMBERED_S = 2.0
+# To forget a key that is still contested costs one batch. A turn that is not needed costs one round trip.
+_QUIET_S, _REMEMBERED_S = 2.0, 30.0
+# Keys that lead to a line. With the longest names, they take 4 MiB.
+_KEYS_MAX = 1024
 # With more lines, the batches would be small, and would wait for sandboxes during their turns.
 _LINES_MAX = 8
 # The other half of a turn is for the keys that the runs declare.
@@ -122,6 +125,8 @@ class Lines:
         self._lines: list[Line] = []
         self._by_key: dict[bytes, Line] = {}
         self._by_script: dict[int, Line] = {}
+        self._was_needed = False
+        self._forgetting: asyncio.TimerHandle | None = None
 
     def record(self, database: int, key: bytes) -> bytes:
         return self._root + b"%d/%b" % (database, key)
@@ -142,15 +147,17 @@ class Lines:
 
     def note_loss(self, line: Line, runs: Sequence[ScriptRun], keys: Sequence[bytes]) -> None:
         """Note that a batch of this line could not commit because of these keys. They may be unknown."""
-        undeclared, contested = dict.fromkeys(keys), frozenset(keys)
+        if len(self._by_key) + len(self._by_script) > _KEYS_MAX - TURN_KEYS_MAX:
+            self._forget()
+        undeclared = dict.fromkeys(keys[:TURN_KEYS_MAX])
+        contested = frozenset(undeclared)
         for run in runs:
             own = [key for key in self._declared(run) if key in contested]
             if own:
                 joined = self._line_for(run)
                 self._learn(joined, own)
-                for key in own[:_LINE_KEYS_MAX]:
-                    self._by_key.setdefault(key, joined)
                 for key in own:
+                    self._by_key.setdefault(key, joined)
                     undeclared.pop(key, None)
         if keys and not undeclared:
             return
@@ -158,6 +165,10 @@ class Lines:
         for joined in {self._line_of_script(run): None for run in runs}:
             if is_certain:
                 self._learn(joined, list(undeclared))
+
+    def note_need(self) -> None:
+        """Note that a turn has held back other writers."""
+        self._was_needed = True
 
     def _declared(self, run: ScriptRun) -> Iterator[bytes]:
         """Yield the records of the first keys that a run declares. Further ones count as undeclared."""
@@ -174,7 +185,7 @@ class Lines:
             self._lines.append(self._lines.pop(0))
         else:
             if not self._lines:
-                asyncio.get_running_loop().call_later(_REMEMBERED_S, self._forget)
+                self._remember(_REMEMBERED_S)
             self._lines.append(Line())
         return self._lines[-1]
 
@@ -187,6 +198,20 @@ class Lines:
     def _learn(self, line: Line, keys: Sequence[bytes]) -> None:
         line.contested = dict.fromkeys(list({**line.contested, **dict.fromkeys(keys)})[-_LINE_KEYS_MAX:])
 
+    def _remember(self, left_s: float) -> None:
+        """Keep the lines for `_QUIET_S`. If they are needed meanwhile, keep them longer, but at most for `left_s`."""
+
+        def decide() -> None:
+            if self._was_needed and left_s > _QUIET_S:
+                self._remember(left_s - _QUIET_S)
+            else:
+                self._forget()
+
+        self._was_needed = False
+        self._forgetting = asyncio.get_running_loop().call_later(_QUIET_S, decide)
+
     def _forget(self) -> None:
         """Let new runs join the common line. Runs that wait in another line still take their turns."""
+        if self._forgetting is not None:
+            self._forgetting.cancel()
         self._lines, self._by_key, self._by_script = [], {}, {}

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
@@ -144,13 +145,11 @@ class Runner:
     async def _work(self, line: Line) -> None:
         loop, worker = asyncio.get_running_loop(), line.worker
         assert worker is not None
-        turn = Turn(self._store.client, self._store.chance)
+        turn = Turn(self._store.client, self._store.chance, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
                 if line.contested:
-                    first = line.waiting[0]
-                    wait_s = min(_TURN_WAIT_S, (first.until - loop.time()) / 2 - LEFT_MIN_S)
-                    await turn.take(self._lines.wanted(line), wait_s, first.lost_s or 0)
+                    await self._wait_for_turn(line, turn)
                 runs = []
                 for run in line.take():
                     if run.until - loop.time() < LEFT_MIN_S:
@@ -163,6 +162,16 @@ class Runner:
         finally:
             turn.end()
             self._step_aside(worker)
+
+    async def _wait_for_turn(self, line: Line, turn: Turn) -> None:
+        """Return when the next batch of a line has its turn, or has to try without one."""
+        first = line.waiting[0]
+        # Nobody should wait while a sandbox starts. If there is none, `_carry_out` will tell the clients.
+        with suppress(KvError):
+            async with self._sandboxes.lent(self._store.caller, first.until):
+                pass
+        left_s = first.until - asyncio.get_running_loop().time()
+        await turn.take(self._lines.wanted(line), min(_TURN_WAIT_S, left_s / 2 - LEFT_MIN_S), first.lost_s or 0)
 
     async def _run(self, line: Line, runs: list[ScriptRun], turn: Turn) -> None:
         """Do runs together. Answer them, or put them back into their lines."""

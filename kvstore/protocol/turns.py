@@ -43,7 +43,10 @@ class TakeTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True,
 
 
 class EndTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=71):
-    """End a turn, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0."""
+    """End a turn, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
+
+    `count` in the answer is 1 if the turn has held back a write or another turn.
+    """
 
     session: int
     number: int

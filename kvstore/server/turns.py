@@ -100,6 +100,7 @@ class _Turn:
         self.writes = set(filter(is_own, request.writes))
         self._sorted_writes = sorted(self.writes)
         self.is_guard = not (request.wait_ms or request.writes)
+        self.has_deferred = False
         self.timer = timer
         self.place = _Waiter(partial(begin, self), is_turn=True)
         self.behind: dict[_Waiter, None] = {}  # in the order of their coming
@@ -171,13 +172,15 @@ class Turns:
 
         known = self._turns.get((actor, request.session, request.number))
         if isinstance(request, EndTurn):
+            was_needed = False
             if known is not None:
                 commit = self._held.get((actor, request.session, request.seq))
+                was_needed = known.has_deferred or any(waiter is not commit for waiter in known.behind)
                 if commit is not None and known in self.begun and all(map(known.includes, commit.waits_for)):
                     commit.stop_waiting()
                     commit.go()
                 self._end([known])
-            answer(False)
+            answer(was_needed)
             return
         if known is not None:  # the client has lost its connection, and asks again
             self._end([known])
@@ -237,6 +240,9 @@ class Turns:
         notes = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
         if not notes or self._batcher.entry_version < versions.WITH_REDIS_LOAD:  # older members do not know the notes
             return request
+        for note in notes.values():
+            for turn in self._guards(note.commands[0][0]):
+                turn.has_deferred = True
         return model.RunCommands(request.root, tuple([notes.get(at, one) for at, one in enumerate(request.blocks)]))
 
     def _guarded(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
@@ -284,8 +290,14 @@ class Turns:
                 readers[turn] = None
         if turn.ranges and sum(len(other.ranges) for other in self._range_readers) + len(turn.ranges) <= GUARDS_MAX:
             self._range_readers[turn] = None
-        turn.timer.start(turn.hold_s, self._overdue, turn)
-        self._batcher.after_earlier_writes(partial(_tell, turn, True))
+        turn.timer.stop()
+        self._batcher.after_earlier_writes(partial(self._hand_over, turn))
+
+    def _hand_over(self, turn: _Turn) -> None:
+        """Tell the client that its turn has begun. Its time counts from now: the earlier writes may have been slow."""
+        if self._is_open(turn):
+            turn.timer.start(turn.hold_s, self._overdue, turn)
+            _tell(turn, True)
 
     def _is_open(self, turn: _Turn) -> bool:
         """Return False if the turn has ended. Any answer to a client may close its connection, and end its turns."""

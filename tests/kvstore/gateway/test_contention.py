@@ -13,10 +13,12 @@ import hiredis
 import pytest
 
 from kvstore.client.turns import HOLD_S_MIN, Turn
-from kvstore.gateway.sandbox import Sandboxes
+from kvstore.gateway import contention
+from kvstore.gateway.runs import Outcome, Task
+from kvstore.gateway.sandbox import Answer, Sandboxes
 from kvstore.redis import table as tables
 from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
-from tests.kvstore.server.test_relay import NAMES, Cluster, running
+from tests.kvstore.server.test_relay import NAMES, SECRET, Cluster, running
 
 POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
 POP_UNDECLARED = (b"EVAL", b"return redis.call('LPOP', 'jobs')", b"0")
@@ -31,9 +33,9 @@ class World:
         self._gateways: list[OwnGateway] = []
         self._tasks: list[asyncio.Task[None]] = []
 
-    def gateway(self) -> OwnGateway:
-        gateway = OwnGateway(self.cluster.client(*NAMES), Random(len(self._gateways)))
-        gateway.backend.sandboxes = Sandboxes(OwnSandbox)
+    def gateway(self, name: str = "", sandbox: type[OwnSandbox] = OwnSandbox) -> OwnGateway:
+        gateway = OwnGateway(self.cluster.client(*NAMES, name=name), Random(len(self._gateways)))
+        gateway.backend.sandboxes = Sandboxes(sandbox)
         self._gateways.append(gateway)
         return gateway
 
@@ -50,7 +52,12 @@ class World:
                 await call()
                 self.done[name] += 1
 
-        self._tasks.append(self.cluster.loop.create_task(work()))
+        self._tasks.append(self.cluster.loop.create_task(work(), name=name))
+
+    def stop(self, *names: str) -> None:
+        for task in [task for task in self._tasks if task.get_name() in names]:
+            self._tasks.remove(task)
+            task.cancel()
 
     def loop(self, name: str, gateway: OwnGateway, *commands: Command) -> None:
         self.repeat(name, lambda: self.ask(gateway, *commands))
@@ -137,6 +144,7 @@ def test_a_turn_does_not_let_a_script_disturb_the_turn_for_another_key(world: Wo
         world.loop("set", other, (b"INCR", b"a"))
     world.loop("both", own, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a"))
     world.seconds_for("both", 3)
+    world.stop("set")
     world.cluster.do(Turn(other.backend.own.client, Random(1)).take([b"redis/0/b"], 1, 0))
     assert world.seconds_for("both", 2) > HOLD_S_MIN / 2
 
@@ -193,10 +201,47 @@ def test_a_gateway_that_stops_in_its_turn_delays_only_its_keys_and_not_for_long(
     waited_s = world.seconds_for("other", 9)
     assert world.done["set"] >= 9
     assert world.done["pop"] == world.done["push"] == 0
-    world._tasks[6:], others = [], world._tasks[6:]
-    for task in others:
-        task.cancel()
+    world.stop("other", "set")
     assert waited_s + world.seconds_for("pop", 1) + world.seconds_for("push", 1) < HOLD_S_MIN + 0.2
+
+
+def test_turns_are_taken_for_as_long_as_they_are_needed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(contention, "_QUIET_S", 0.03)
+    own = world.gateway()
+    lines = own.backend.runner_of(own.backend.own)._lines
+    world.loop("push", own, PUSH)
+    world.loop("pop", own, POP)
+    world.cluster.until(lambda: lines._lines)
+    line = lines._lines[0]
+    world.cluster.time.advance(0.1)
+    assert lines._lines == [line]
+    world.stop("push")
+    world.cluster.until(lambda: not lines._lines, within_s=0.1)
+
+
+def test_an_endless_script_delays_only_the_keys_that_it_may_write_and_not_for_long(world: World) -> None:
+    class Hanging(OwnSandbox):
+        async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+            if hangs.is_set():
+                await asyncio.sleep(limit_s)
+            return await super().run(task, answer, limit_s)
+
+    hangs, admin = asyncio.Event(), world.cluster.client(*NAMES)
+    world.cluster.do(admin.access_add("ops", secret=SECRET, admin=True))
+    own, hostile = world.gateway("ops"), world.gateway("eve", Hanging)
+    world.cluster.do(own.backend.own.client.access_add("eve", secret=SECRET, read=["redis/"], write=["redis/0/jobs"]))
+    both = (*POP[:2], b"2", b"jobs", b"other")
+    world.loop("push", own, PUSH)
+    world.loop("hostile", hostile, both)
+    world.seconds_for("hostile", 3)
+    world.stop("push")
+    hangs.set()
+    turns = world.cluster.nodes["n1"]._turns
+    world.cluster.time.advance(0.05)
+    assert turns.begun
+    assert world.timed(world.ask(own, (b"INCR", b"other"), OTHER)) < 0.1
+    for command in (PUSH, POP):
+        assert world.timed(world.ask(own, command)) < 2 * HOLD_S_MIN + 0.1
 
 
 def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> None:
