@@ -32,8 +32,9 @@ While no turn has begun, a write costs one check of `Turns.begun`.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 
 from msgspec import Raw
 
@@ -57,8 +58,8 @@ TURNS_BYTES_MAX, _TURN_BYTES_MIN = 1024 * 1024, 1024
 HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
 # Each written key is compared with this many ranges at most, and waits for this many turns.
 GUARDS_MAX = 32
-# The leader cannot pause while it looks for the keys of Redis commands. This many arguments take about 10 ms.
-_LOOKED_AT_MAX = 20_000
+# The leader cannot pause while it looks for the keys of Redis commands. This many take about 20 ms.
+_KEYS_MAX, _WORDS_MAX = 10_000, 50_000
 
 _Name = tuple[int, int, int]  # the actor, its session, and the number of a turn or of a write
 
@@ -208,11 +209,15 @@ class Turns:
         """Return True if the write has to wait for a turn. Then `go` is called later, once."""
         before: dict[_Turn, None] = {}
         if type(mutation) is model.RunCommands:
-            keys: Iterable[bytes] = (key for _, key in self._guarded(mutation, actor))
-        else:
-            keys = written_keys(mutation)
-        for key in keys:
-            before.update(dict.fromkeys(self._guards(key)))
+            for _, key in self._guarded(mutation, actor):
+                before.update(self._readers[key])
+                if len(before) >= GUARDS_MAX:
+                    break
+        for key in written_keys(mutation):
+            before.update(self._readers.get(key, ()))
+            for turn in self._range_readers:
+                if any(start <= key and (not end or key < end) for start, end in turn.ranges):
+                    before[turn] = None
             if len(before) >= GUARDS_MAX:
                 break
         if not before:
@@ -241,28 +246,22 @@ class Turns:
         if not notes or self._batcher.entry_version < versions.WITH_REDIS_LOAD:  # older members do not know the notes
             return request
         for note in notes.values():
-            for turn in self._guards(note.commands[0][0]):
+            for turn in self._readers[note.commands[0][0]]:
                 turn.has_deferred = True
         return model.RunCommands(request.root, tuple([notes.get(at, one) for at, one in enumerate(request.blocks)]))
 
     def _guarded(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
-        """Yield each key that the request writes and a turn reads, after the place of its block."""
-        rights, words = self._machine().access.rights(actor), 0
+        """Yield the place of a block, and each key that it writes and a turn names. Ranges of turns do not count."""
+        rights, words, keys = self._machine().access.rights(actor), 0, 0
         for at, block in enumerate(request.blocks):
             words += sum(map(len, block.commands))
-            if rights is None or words > _LOOKED_AT_MAX:
+            if rights is None or words > _WORDS_MAX:
                 return
-            for key in written_records(request.root, block):
-                if self._guards(key) and rights.writes.hold(key, None):
+            written = list(islice(written_records(request.root, block), _KEYS_MAX - keys))
+            keys += len(written)
+            for key in dict.fromkeys(written):
+                if key in self._readers and rights.writes.hold(key, None):
                     yield at, key
-
-    def _guards(self, key: bytes) -> list[_Turn]:
-        """Return the turns that have begun, and read this key."""
-        turns = list(self._readers.get(key, ()))
-        for turn in self._range_readers:
-            if any(start <= key and (not end or key < end) for start, end in turn.ranges):
-                turns.append(turn)
-        return turns
 
     def gone(self, connection: ClientConnection) -> None:
         """End the turns of a connection that was closed."""
