@@ -7,11 +7,11 @@ sandbox.
 A request to the store takes as long as fifty commands. So the copy gets many records with each:
 
 1. The first request brings the keys that the scripts have declared, and the ends of their lists and sorted sets.
-2. If a command misses a record, the copy **guesses** that there is none, and the script goes on. Later, one request
+2. If a command misses a record that is probably there, the script waits. The request also brings the records that it
+   may need next: a page of members, or those that `hints.py` names. So a script that deletes the 20,000 keys which a
+   set names needs about ten requests.
+3. If it misses any other record, the copy **guesses** that there is none, and the script goes on. Later, one request
    checks all guesses. If one was wrong, the scripts run again from their beginning, on all that the copy has by then.
-   So a script that deletes the 20,000 keys which a set names runs twice, and needs about ten requests.
-3. If a record is surely or probably there, a guess would be wrong. Then the script waits, and the request also brings
-   the records that it may need next: a page of members, or the keys of `expect`.
 
 Nothing of a run with a wrong guess counts: no reply, no change, no error. Such a run may ask for a key that the client
 may not read. The store refuses that as always, and the script gets the error only if it really reads this key.
@@ -20,12 +20,14 @@ may not read. The store refuses that as always, and the script gets the error on
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
+from kvstore.gateway.hints import Loops
 from kvstore.gateway.requests import Command
-from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey
+from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
 from kvstore.redis import elements
 from kvstore.redis.counts import NODE
 from kvstore.redis.database import Kind, decode_record, key_too_long
@@ -39,6 +41,10 @@ _PAGE_MIN, _PAGE_MAX = 64, 8192
 _ASKED_MAX, _ASKED_BYTES_MAX = 8192, 512 * 1024
 # If an answer was smaller than this, one of twice the size fits into a result.
 _SMALL_ANSWER_BYTES = 384 * 1024
+# Records that a script may never read are fetched only up to this size at a time.
+_SPARE_BYTES_MAX = 4 * 1024 * 1024
+# A request takes as long as about this many more records in a page.
+_RECORDS_PER_REQUEST = 256
 # Four times the budget of a node. More work would not end before the client gives up.
 _STEPS_MAX, _SPENT_BYTES_MAX = 4 * SCANNED_MAX, 4 * SCANNED_BYTES_MAX
 # The gateway also runs reads whose replies are too large for a node, such as HGETALL of a million fields.
@@ -92,6 +98,7 @@ class _Owner(NamedTuple):
     key: WatchedKey
     info: bytes
     has_counts: bool
+    members: int
 
 
 class _Fetched:
@@ -106,6 +113,7 @@ class _Fetched:
         self.revisions: dict[bytes, int] = {}  # of the keys that are there
         self.denied: dict[_Want, Denied] = {}
         self.requests = self.now_ms = 0
+        self.page_sizes: dict[bytes, int] = {}  # of the next page, by the prefix of a table or a database
         # The starts and ends of the ranges whose records are all known, by turns.
         self.bounds: list[bytes] = []
         # The keys of these records, and those that the scripts have written. `order` sorts them in.
@@ -156,16 +164,19 @@ class _Fetched:
         for denial in self.denied.values():
             raise denial
 
-    def fetch(self, wants: Iterable[_Want]) -> None:
-        """Get records and pages with few requests. If the store refuses one, note it in `denied`, and stop there."""
+    def fetch(self, wants: Iterable[_Want], spare: Sequence[_Want] = ()) -> None:
+        """Get records and pages with few requests, and then those of `spare` unless they are very large.
+
+        If the store refuses one, note it in `denied`, and stop there.
+        """
         by_database: dict[int, list[_Want]] = {}
-        for want in wants:
+        for want in (*wants, *spare):
             key = want if isinstance(want, bytes) else want.start
             place = self.owner(key).key if key.startswith(self.members) else self.watched(key)
             by_database.setdefault(place.database, []).append(want)
         for database, left in by_database.items():
-            most = _ASKED_MAX
-            while left:
+            most, room_bytes = _ASKED_MAX, _SPARE_BYTES_MAX
+            while left and (room_bytes > 0 or left[0] not in spare):
                 part = _first_of(left, most)
                 try:
                     size_bytes = self._fetch_part(database, part)
@@ -183,6 +194,7 @@ class _Fetched:
                         return
                 else:
                     del left[: len(part)]
+                    room_bytes -= size_bytes
                     most *= 2 if size_bytes < _SMALL_ANSWER_BYTES else 1
 
     def _fetch_part(self, database: int, wants: list[_Want]) -> int:
@@ -211,8 +223,7 @@ class _Fetched:
                 self.fetch([_Page(key, key + b"\0", False, 1) for key in asked])
         for page, reply in zip(pages, replies[len(members) :], strict=True):
             self._add_page(page, reply)
-        parts = [part for reply in (found, *replies) if isinstance(reply, list) for part in reply]
-        return 8 * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
+        return sum([_size_of(reply) for reply in (found, *replies) if isinstance(reply, list)])
 
     def _request(self, database: int, commands: list[Command]) -> list[Any]:
         """Ask the store. The first command is `_RECORDS`."""
@@ -241,6 +252,9 @@ class _Fetched:
             self._add_keys(keys, found[1::3], found[2::3])
         if len(keys) == size:
             start, end = (keys[-1], end) if reverse else (start, keys[-1] + b"\0")
+        if keys:
+            fitting = 2 * _SMALL_ANSWER_BYTES * len(keys) // _size_of(found)
+            self.page_sizes[prefix] = max(1, min(8 * size, _PAGE_MAX, fitting))
         self._add_range(start, end, keys)
 
     def _add_keys(self, keys: list[bytes], records: list[bytes | None], revisions: list[int]) -> None:
@@ -259,7 +273,7 @@ class _Fetched:
             if prefix in self._owners:
                 raise Changed
             info = stored.info if stored.kind == Kind.LIST else b""
-            self._owners[prefix] = _Owner(self.watched(key), info, stored.body.counts is not None)
+            self._owners[prefix] = _Owner(self.watched(key), info, stored.body.counts is not None, stored.body.count)
 
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
         """Note that these are all records of `[start, end)`."""
@@ -269,6 +283,15 @@ class _Fetched:
             order[low:high] = sorted({*order[low:high], *keys} if low < high else keys)
             low, high = bisect_left(bounds, start), bisect_right(bounds, end)
             bounds[low:high] = [start][low % 2 :] + [end][high % 2 :]
+
+
+def _is_something(want: _Want) -> bool:
+    return isinstance(want, bytes) or want.start < want.end
+
+
+def _size_of(reply: list[Any]) -> int:
+    """Return about how many bytes a reply has."""
+    return 8 * len(reply) + sum([len(part) for part in reply if type(part) is bytes])
 
 
 def _first_of(wants: list[_Want], most: int) -> list[_Want]:
@@ -289,7 +312,7 @@ class Copy:
         self._own = root + b"*"  # the beginning of all records that are not keys
         self._made_here = fetched.members + _MADE_HERE
         self._expected: dict[bytes, None] = {}
-        self._page_sizes: dict[bytes, int] = {}  # the next one, by the prefix of a table or the end of a database
+        self._waits: Counter[bytes] = Counter()  # by the prefix of a table
         self._misses = self._pages = self._wasted_us = 0
         self.runs = 0
         """How often the commands had to run again."""
@@ -304,6 +327,7 @@ class Copy:
         self._read: dict[bytes, None] = {}
         self._guessed: dict[_Want, None] = {}
         self._ids = count(1)
+        self.loops = Loops()
         self._steps = self._spent_bytes = self._check_at_us = 0
 
     @property
@@ -416,11 +440,14 @@ class Copy:
                 first, end = elements.bounds(info)
                 row = key[: -len(first)]
                 if row + first <= key < row + end:  # an element of a list. Its neighbours will be next
-                    size = self._next_page_size(key[: fetched.prefix_bytes])
+                    size = self._page_size(key)
                     self._wait_for([_Page(key, row + end, False, size), _Page(row + first, key, True, size)])
         elif key in self._expected:
             expected, self._expected = self._expected, {}
-            self._wait_for([one for one in expected if not fetched.knows(one)])
+            self._wait_for((), [one for one in expected if not fetched.knows(one)])
+        is_open = not (fetched.knows(key) or key in self._guessed or fetched.denied)
+        if is_open and (ahead := self.loops.ahead(key, len(self._prefix_of(key)), fetched.knows)):
+            self._wait_for((), ahead)
         while not fetched.knows(key) and not self._guess(key):
             self._need(key)
 
@@ -431,14 +458,15 @@ class Copy:
         if may_guess and self._guess(_Page(start, end, reverse, _PAGE_MIN)):
             return False
         self._pages += 1
-        size = self._next_page_size(start[: self._fetched.prefix_bytes] if is_table else end)
-        self._need(_Page(start, end, reverse, size))
+        self._need(_Page(start, end, reverse, self._page_size(start)))
         return True
 
-    def _next_page_size(self, prefix: bytes) -> int:
-        size = self._page_sizes.get(prefix, _PAGE_MIN)
-        self._page_sizes[prefix] = min(8 * size, _PAGE_MAX)
-        return size
+    def _prefix_of(self, key: bytes) -> bytes:
+        """Return the prefix of the table or the database that a record is in."""
+        return key[: self._fetched.prefix_bytes if key.startswith(self._own) else key.index(b"/", len(self._root)) + 1]
+
+    def _page_size(self, key: bytes) -> int:
+        return self._fetched.page_sizes.get(self._prefix_of(key), _PAGE_MIN)
 
     def _guess(self, want: _Want) -> bool:
         """Guess that there is nothing. Returns False if it is better to wait for the store."""
@@ -460,14 +488,24 @@ class Copy:
     def _need(self, want: _Want) -> None:
         """Ask for something that a command waits for. Raises `Denied` if the store refuses it."""
         denied = self._fetched.denied
-        self._wait_for(() if want in denied else [want])
+        key, spare = want if isinstance(want, bytes) else want.start, []
+        if key.startswith(self._own):
+            # If the requests for a table have taken as long as to read all of it, read all of it, page by page.
+            prefix = self._prefix_of(key)
+            self._waits[prefix] += 1
+            if self._waits[prefix] > 2 + self._fetched.owner(key).members // _RECORDS_PER_REQUEST:
+                bounds = self._fetched.bounds
+                at = bisect_right(bounds, prefix)
+                start = bounds[at] if at % 2 else prefix
+                spare = [_Page(start, prefix_end(prefix), False, self._page_size(key))]
+        self._wait_for(() if want in denied else [want], spare)
         if want in denied:
             raise denied[want]
 
-    def _wait_for(self, wants: Sequence[_Want]) -> None:
+    def _wait_for(self, wants: Sequence[_Want], spare: Sequence[_Want] = ()) -> None:
         """Check the guesses, and get the wants with the same request, unless the store refuses one of them."""
         fetched, guessed, self._guessed = self._fetched, self._guessed, {}
-        fetched.fetch([*guessed, *[one for one in wants if isinstance(one, bytes) or one.start < one.end]])
+        fetched.fetch([*guessed, *filter(_is_something, wants)], list(filter(_is_something, spare)))
         if not all(
             isinstance(one, bytes) and fetched.knows(one) and fetched.records.get(one) is None for one in guessed
         ):

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from kvstore.gateway.copy import Changed, Copy, Denied, TooLarge, WrongGuess
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
-from kvstore.gateway.hints import Calls, Hints
+from kvstore.gateway.hints import LOOP_MIN, Calls, Hints
 from kvstore.gateway.libraries import Library, find_function, unpacked
 from kvstore.gateway.lua import Call, Scripts
 from kvstore.gateway.lua_values import decoded
@@ -260,14 +260,15 @@ class _Runner:
         if name not in EVAL and name not in CALL_FUNCTIONS:
             return call(command)
         try:
-            if name in EVAL:
-                keys = keys_of(command)
-                return self._scripts.run(command[1], keys, command[3 + len(keys) :], call, EVAL[name])
-            library, function = find_function(libraries, command[1])
-            keys, is_read_only = keys_of(command), name == b"FCALL_RO"
-            return self._scripts.run_function(
-                library.code, function, keys, command[3 + len(keys) :], call, is_read_only
-            )
+            found = None if name in EVAL else find_function(libraries, command[1])
+            keys = keys_of(command)
+            args = command[3 + len(keys) :]
+            if len(args) >= LOOP_MIN:
+                self._copy.loops.note(args)
+            if found is None:
+                return self._scripts.run(command[1], keys, args, call, EVAL[name])
+            (library, function), is_read_only = found, name == b"FCALL_RO"
+            return self._scripts.run_function(library.code, function, keys, args, call, is_read_only)
         except CommandError as wrong:
             return wrong
         finally:
@@ -286,6 +287,10 @@ class _Runner:
             reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
             if isinstance(reply, list):
                 reply[0] = self._ask(Question("number", [reply[0]]))
+        if isinstance(reply, (list, tuple, dict)):
+            found = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
+            if len(found) >= LOOP_MIN:
+                self._copy.loops.note(found)
         if writes and not isinstance(reply, CommandError):
             if self._selected != number:
                 self._selected = number

@@ -70,10 +70,12 @@ def tiny_tables(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("with_names", "requests_max"),
     [
-        ("n = call('DEL', unpack(names))", 4),
-        ("for _, name in ipairs(names) do n = n + call('DEL', 'cache:' .. name) end", 4),
-        ("for _, name in ipairs(names) do n = n + call('HEXISTS', 'table', name) end", 5),
-        ("for _, name in ipairs(names) do n = n + call('EXISTS', call('GET', name) or 'none') end", 5),
+        ("n = call('DEL', unpack(names))", 5),
+        ("for _, name in ipairs(names) do n = n + call('DEL', 'cache:' .. name) end", 5),
+        ("for _, name in ipairs(names) do n = n + call('GET', 'cache:' .. name) end", 5),  # it fails without a value
+        ("for _, name in ipairs(names) do n = n + call('HGET', 'table', name) end", 6),
+        ("for _, name in ipairs(names) do n = n + call('EXISTS', call('GET', name) or 'none') end", 7),
+        ("for _, name in ipairs(names) do n = n + 1 - call('EXISTS', name:gsub('.', {['1'] = 'x'}) .. 'x') end", 8),
         ("for _, name in ipairs(names) do n = n + (call('LPOP', 'list') and 1) end", 7),
     ],
 )
@@ -94,6 +96,12 @@ def test_pages_of_many_tables_come_together() -> None:
     box = Sandbox(*[f"SADD set{number} a b c" for number in range(200)])
     done = box.done(script("local n = 0 for i = 0, 199 do n = n + #call('SMEMBERS', 'set' .. i) end return n"))
     assert (done.replies, box.requests < 15) == ([b":600\r\n"], True)
+
+
+def test_computed_members_do_not_cost_a_request_each_even_if_a_guess_ends_the_script() -> None:
+    box = Sandbox(f"HSET table {numbers(500, '{0} 1')}")
+    done = box.done(script("local n = 0 for i = 0, 499 do n = n + call('HGET', 'table', i) end return n", "table"))
+    assert (done.replies, box.requests < 25) == ([b":500\r\n"], True)
 
 
 def test_workers_of_a_queue_run_once_when_their_script_is_known() -> None:
@@ -132,6 +140,16 @@ def test_nothing_is_left_of_a_wrong_guess(text: str) -> None:
         failed = box.run(script(forbidden))
         assert isinstance(failed, Failed)
         assert failed.reply.startswith(b"-NOPERM")
+
+
+def test_a_loop_may_leave_out_the_names_that_are_forbidden() -> None:
+    box = Sandbox(f"RPUSH a {numbers(50, 'a{0} b{0}')}", f"MSET {numbers(50, 'a{0} 1 b{0} 2')}")
+    box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
+    text = (
+        "local n, all = 0, call('LRANGE', 'a', 0, -1) for i = 1, #all, 2 do n = n + call('STRLEN', all[i]) end return n"
+    )
+    assert (box.done(script(text, "a")).replies, box.requests < 15) == ([b":50\r\n"], True)
 
 
 def test_a_hint_for_a_forbidden_key_does_no_harm() -> None:
