@@ -135,6 +135,7 @@ class Cluster:
         self, voters: Iterable[str] = "abc", *, seed: int = 1, listens: bool = True, thread_s: float = 0.0
     ) -> None:
         self.chance = random.Random(seed)
+        self.version = 1
         self.time = VirtualTime(thread_s=thread_s)
         self.time.advance(1.0)
         self.network = FakeNetwork(self.time)
@@ -170,6 +171,7 @@ class Cluster:
                 heartbeat_ms=100,
                 election_min_ms=int(ELECTION_MIN_S * 1000),
                 election_max_ms=int(ELECTION_MAX_S * 1000),
+                version=self.version,
             )
             self.logs[name] = Lines()
             open_machine = self._opener(files)

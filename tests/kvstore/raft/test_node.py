@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from kvstore.protocol import versions
 from kvstore.protocol.model import Member
 from kvstore.raft.fsm import Checkpoint, EntryKind
 from kvstore.raft.members import Configuration
@@ -32,6 +33,19 @@ def following() -> tuple[Cluster, ScriptedPeer]:
     leader = ScriptedPeer(cluster, "a", "b")
     leader.ask("b", append(1, (1, 0)), AppendReply)
     return cluster, leader
+
+
+@pytest.mark.parametrize("version", [versions.WITH_REDIS_LOAD - 1, versions.WITH_REDIS_LOAD])
+def test_a_new_leader_knows_the_clocks_unless_its_voters_are_too_old_to_ask(version: int) -> None:
+    cluster = Cluster()
+    cluster.version = version
+    cluster.start("a")
+    cluster.time.advance(3.0)
+    cluster.start("b")
+    cluster.until(lambda: cluster.leader)
+    now_ms = cluster.time.wall_ms()
+    assert cluster.leader is not None
+    assert cluster.leader.real_time() == ((now_ms, now_ms) if version >= versions.WITH_REDIS_LOAD else None)
 
 
 # --- reads ------------------------------------------------------------------------------------------------------------

@@ -521,7 +521,7 @@ class Watch:
                 self._judge(self.answered, entry, result, error)
                 done(result, error)
 
-            if entry[0] == _DATA:
+            if entry[0] == _DATA and isinstance(raft.machine, StoreMachine):
                 self.checks.redis_time.proposed(entry[1:], len(raft._members.voters))
             propose(entry, answered)
 
