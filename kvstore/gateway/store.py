@@ -164,6 +164,8 @@ class Store:
                 _Upload(self, waiting).go_on()
             else:
                 waiting.answered(answers.TOO_LARGE, 0)
+        elif is_alone and failure.code == "range_too_large" and not waiting.needs_log:
+            waiting.answered(answers.TOO_LARGE, 0)  # writes have made the read too slow: it had to search history
         elif is_alone:
             waiting.answered(answers.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # it may be the fault of another block, and no block has run

@@ -33,7 +33,7 @@ from kvstore.work import pace, paced
 # records of a large deleted range are only here.
 _FRESH_BATCHES = 8
 _FRESH_BYTES = 48 * 1024 * 1024
-# The memory of a change without its records.
+# The memory of a change without its records. It only matters in a large batch.
 _FRESH_CHANGE_BYTES = 256
 # Decoding a batch with 50,000 changes takes 5 ms. So a batch with more changes than this stays decoded while somebody
 # reads it in parts. Together, these batches have at most this many stored bytes; then the oldest one is dropped. With
@@ -140,7 +140,7 @@ class Feed:
             assert isinstance(first, int)
             assert isinstance(last, int)
             fresh = self._fresh
-            replaced_bytes += _FRESH_CHANGE_BYTES * len(overlay.changes)
+            replaced_bytes += _FRESH_CHANGE_BYTES * max(0, len(overlay.changes) - _LARGE_BATCH_CHANGES)
             fresh.append(_Batch(first, last, events, overlay.changes, replaced_bytes))
             self._fresh_bytes += replaced_bytes
             while len(fresh) > _FRESH_BATCHES or (self._fresh_bytes > _FRESH_BYTES and len(fresh) > 1):

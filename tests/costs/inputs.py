@@ -142,15 +142,24 @@ def _commands(name: str, choose: _Choices) -> RunCommands:
         token = choose.of(*token.split("|")) if "|" in token else token
         words.append(choose.of(*_WORDS[token]) if token in _WORDS else token.encode())
     repeats, has_blocks = choose.of(1, 2, 30, 500, _MEGA, _MEGA), choose.of(False, False, True)
-    most = choose.of(1, int(model.COMMANDS_MAX * choose.scale) - 5, int(model.COMMANDS_MAX * choose.scale) - 5)
+    commands_max, bytes_max = model.COMMANDS_MAX, model.REQUEST_BYTES_MAX
+    if not has_blocks:  # a single block may be uploaded
+        uploaded = [(model.BLOCK_COMMANDS_MAX, size_bytes) for size_bytes in (4 * _MEGA, model.BLOCK_BYTES_MAX)]
+        commands_max, bytes_max = choose.of(*[(commands_max, bytes_max)] * 2, *uploaded)
+    most = choose.of(1, int(commands_max * choose.scale) - 5, int(commands_max * choose.scale) - 5)
     size = choose.of(100, 1000, int(60_000 * choose.scale))
     first = [_fill(kind, f"{kind}new".encode(), 0, size) for kind in _TABLES if f"{kind}new".encode() in words]
-    room = int(model.REQUEST_BYTES_MAX * choose.scale) - sum(map(_size, first)) - 1000
+    room = int(bytes_max * choose.scale) - sum(map(_size, first)) - 1000
     groups = re.findall(rb"\(\0(.*?)\0\)", b"\0".join(words), re.DOTALL)
     repeats = max(1, min(repeats, room // max(1, sum(len(g) + 2 + g.count(0) + 4 * g.count(b"%d") for g in groups))))
+    words_left = model.BLOCK_ARGUMENTS_MAX - sum(map(len, first)) - len(words)
+    repeats = min(repeats, words_left // max(1, sum(g.count(0) + 1 for g in groups)))
     commands: list[Command] = []
-    while len(commands) < most and (not commands or room > _size(commands[-1]) + 10):
+    while len(commands) < most and (
+        not commands or (room > _size(commands[-1]) + 10 and words_left > len(commands[-1]))
+    ):
         commands.append(tuple(_expanded(words, repeats, choose)))
+        words_left -= len(commands[-1])
         room -= _size(commands[-1]) + 6 * has_blocks
     if has_blocks:
         return RunCommands(ROOT, tuple(Block(0, 2, (one,)) for one in [*first, *commands][: model.BLOCKS_MAX]))

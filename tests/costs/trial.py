@@ -14,6 +14,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,6 +24,8 @@ import msgspec
 from kvstore import work
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
+from kvstore.redis import uploads
+from kvstore.redis.errors import RequestRefused
 from kvstore.state.access import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage import RocksStorage
@@ -91,6 +94,21 @@ def _applying(machine: Machine, requests: list[Any], actor: int, now_ms: int = _
     return partial(machine.apply, machine.applied_index + 1, 1, DATA, payload)
 
 
+def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
+    """Return the requests. If they have a block that is too large, upload it as a gateway does, and run that."""
+    request = requests[0]
+    if not isinstance(request, model.RunCommands) or len(request.blocks) != 1:
+        return requests
+    (block,) = request.blocks
+    if len(block.commands) <= model.COMMANDS_MAX and len(codec.encode_request(request)) <= model.REQUEST_BYTES_MAX:
+        return requests
+    with suppress(RequestRefused):  # then the node finds no upload
+        for number, piece in enumerate(uploads.pieces_of(block)):
+            upload = model.Block(0, 2, ((uploads.UPLOAD, b"a", b"%d" % number, piece),))
+            _applying(machine, [model.RunCommands(inputs.ROOT, (upload,))], actor)()
+    return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, ((uploads.UPLOADED, b"a"),)),))]
+
+
 def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
     resource.setrlimit(resource.RLIMIT_CPU, (_GIVE_UP_S, _GIVE_UP_S))
     work.WORK_US_MAX = int(work.WORK_US_MAX * scale)
@@ -98,6 +116,7 @@ def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
     if given.events:
         events = model.Block(0, 2, ((b"_SET_EVENTS", b"AKEn"),))
         _applying(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()
+    given = given._replace(requests=_uploaded(machine, given.requests, actor))
     request = given.requests[0]
     encoded = codec.encode_request(request)
     jobs = []
