@@ -234,3 +234,14 @@ def test_a_rank_needs_one_request_for_each_level_of_its_index(monkeypatch: pytes
     done = box.done(script("return {call('ZCOUNT', KEYS[1], 1002, 'inf'), call('ZRANGE', KEYS[1], 1003, 1003)}", "z"))
     assert done.replies == [b"*2\r\n:1046\r\n*1\r\n$5\r\nm1003\r\n"]
     assert box.requests <= 8
+
+
+def test_a_script_removes_large_ranges_and_sees_what_it_writes_into_them() -> None:
+    sandbox = Sandbox("ZADD z " + numbers(2000, "{0} m{0}"), "RPUSH l " + numbers(2000), *["XADD s * f v"] * 2000)
+    text = """return {call('ZREMRANGEBYSCORE', 'z', 0, 999), call('ZSCORE', 'z', 'm5'), call('ZADD', 'z', 7, 'm7'),
+        call('ZRANK', 'z', 'm1500'), call('LTRIM', 'l', 1000, -1), call('LPUSH', 'l', 'x'), call('LINDEX', 'l', 1),
+        call('XTRIM', 's', 'MAXLEN', 1000)}"""
+    done = sandbox.done(script(text, "z", "l", "s"))
+    assert done.replies == [b"*8\r\n:1000\r\n$-1\r\n:1\r\n:501\r\n+OK\r\n:1001\r\n$4\r\n1000\r\n:1000\r\n"]
+    sandbox.commit(done)
+    assert sandbox.node.look(block("ZCARD z", "LLEN l", "XLEN s")) == [b":1001\r\n:1001\r\n:1000\r\n"]

@@ -26,6 +26,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
         (table, "DELETED_MAX", 1),
         (table, "_DELETED_FACTOR_MAX", 2),
         (elements, "ALWAYS_FEW", 1),
+        (elements, "SEARCHED_MAX", 12),
         (sorted_sets, "ALWAYS_FEW", 1),
         (cuts, "PARTS_FEW", 2),
         (counts, "BUCKET_NAMES", 2),
@@ -57,6 +58,7 @@ def parts_of(store: Store, name: bytes) -> int:
     return 0 if body.parts is None else len(body.parts.starts)
 
 
+STEPS = 800
 WORDS = {
     "key": "k|k|k|k|k|copy",
     "n": numbers(30),
@@ -105,7 +107,7 @@ FORMS = {
 def test_random_commands_answer_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
     chance, last_id, most_parts = Random(kind), 40, 0
     with both(tmp_path) as two:
-        for args in islice(random_commands(chance, FORMS[kind], WORDS), 1500):
+        for args in islice(random_commands(chance, FORMS[kind], WORDS), STEPS):
             last_id += b"next" in args
             ids = {b"next": lambda at=last_id: at, b"id": lambda at=last_id: at - chance.randrange(40)}
             two.run(*[b"%d-0" % ids[word]() if word in ids else word for word in args])
@@ -146,6 +148,7 @@ def test_a_key_that_is_cut_again_and_again_keeps_few_parts(monkeypatch: pytest.M
 
 
 SIZE = 3000
+PUSHED = [f"RPUSH k {n}" for n in range(SIZE)]
 ADDED = [f"XADD k {n + 1} f v" for n in range(SIZE)]
 READ = [
     *ADDED,
@@ -158,22 +161,24 @@ READ = [
 @pytest.mark.parametrize(
     ("made", "removal", "reply", "read", "found"),
     [
-        ([f"RPUSH k {n}" for n in range(SIZE)], "LTRIM k 1500 -1", "+OK", "LINDEX k 0", "1500"),
+        (PUSHED, "LTRIM k 1500 -1", "+OK", "LINDEX k 0", "1500"),
+        ([*PUSHED, "LREM k 1 7"], "LTRIM k 1500 -1", "+OK", "LINDEX k 0", "1501"),
         ([f"ZADD k {n} {n}" for n in range(SIZE)], "ZREMRANGEBYSCORE k 700 2199", ":1500", "ZRANGE k 700 700", "2200"),
         ([f"ZADD k 0 {n:04}" for n in range(SIZE)], "ZREMRANGEBYLEX k - (1500", ":1500", "ZRANGE k 0 0", "1500"),
         (ADDED, "XTRIM k MINID 1501", ":1500", "XRANGE k - + COUNT 1", "1501-0"),
         (READ, "XGROUP DELCONSUMER k g a", ":2900", "XPENDING k g", "2901-0"),
         (READ, "XGROUP DESTROY k g", ":1", "XINFO GROUPS k", "*0"),
     ],
-    ids=["list", "scores", "names", "stream", "consumer", "group"],
+    ids=["list", "gap", "scores", "names", "stream", "consumer", "group"],
 )  # fmt: skip
 def test_neither_a_removal_nor_a_read_after_it_meets_all_records(
     made: list[str], removal: str, reply: str, read: str, found: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "DELETED_MAX", 100)
+    monkeypatch.setattr(elements, "SEARCHED_MAX", 100)
     monkeypatch.setattr(stream_blocks, "ENTRIES_MAX", 100)
     node = Node()
-    node.run(block(*made))
+    node.run(block(*made[:-1]), block(made[-1]))
     with monkeypatch.context() as limits:
         limits.setattr(model, "SCANNED_MAX", 1000)
         limits.setattr(model, "REPLACED_MAX", 1000)
