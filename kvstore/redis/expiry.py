@@ -24,8 +24,8 @@ from kvstore.redis.view import View
 # Keys and members that one command deletes. It takes some milliseconds.
 _EXPIRED_MAX = 500
 _SWEPT_MAX = 2_000
-# The sweep does that much for each of the first ranges that wait. So it gets faster if it falls behind, until it
-# deletes about as much as a whole log entry can write.
+# The sweep does that much for each of the first ranges that wait. So it gets faster if it falls behind. But other
+# writes wait for it, so one step ends after some hundred milliseconds.
 _RANGES_MAX, _ALL_SWEPT_MAX, _ALL_SWEPT_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
 _ID_BYTES = 12
 
@@ -76,7 +76,8 @@ def sweep(db: Database, args: Args) -> Reply:
         table = members_of(shared.root, note[len(notes) :][:_ID_BYTES])
         prefix = table + garbage.tag
         records = view.scan(prefix + garbage.start, prefix + garbage.end if garbage.end else prefix_end(prefix))
-        found, _ = shared.portion(records, _SWEPT_MAX, lambda one: len(one[0]) + len(one[1]))
+        most = _SWEPT_MAX // 2 if garbage.linked else _SWEPT_MAX
+        found, _ = shared.portion(records, most, lambda one: len(one[0]) + len(one[1]))
         for key, member in found:
             size_bytes += len(key) + len(member)
             changes[key] = None
