@@ -55,7 +55,7 @@ from kvstore.client.pool import Route
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.refusals import refused_key
-from kvstore.client.session import WriteCall
+from kvstore.client.session import FollowedCall, WriteCall
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.tls import ClientTls
 from kvstore.client.transaction import Transaction, check_not_in_function, in_function
@@ -1250,14 +1250,28 @@ class Client:
         return expect(result, RangeResult)
 
     def run_commands(
-        self, request: model.RunCommands, *, writes: bool, timeout: float | None = None
+        self,
+        request: model.RunCommands,
+        *,
+        writes: bool,
+        timeout: float | None = None,
+        on_late: Callable[[CommandsResult], object] | None = None,
     ) -> asyncio.Future[CommandsResult]:
         """Run Redis commands (`kvstore redis` does). Returns a future and no coroutine, because that is faster.
 
         `writes` is whether one of the commands may change something. The future raises what every call raises.
+        If a write ends with `OutcomeUnknown` at its deadline, `on_late` gets the result as soon as the store answers
+        again, within a minute. If this result has no answers, the commands have not run, and never will.
         """
         call: Call
-        if writes:
+        if writes and on_late is not None:
+            body, nothing = _encode(request), _encode(model.RunCommands(request.root, ()))
+            limits.check_mutation(request, len(body))
+            state = self._loop_state()
+            deadline = state.loop.time() + self._timeout(timeout)
+            call = FollowedCall(state.dispatcher, state.loop, deadline, body, state.sessions, nothing, on_late)
+            state.sessions.submit(call)
+        elif writes:
             call = self._begin_write(request, timeout)
         else:
             call = self._begin_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)

@@ -6,7 +6,7 @@ Rules
   write gets the next number, from 1, in the order in which the writes are first sent.
 - `acked_below` is the lowest number whose call has not ended. A call also ends if its caller gives up, because of the
   deadline or a cancellation. The client never sends such a number again. So the store may forget the answer. It must
-  not execute a late copy of that request after it has seen the higher `acked_below`.
+  not execute a late copy of that request after it has seen the higher `acked_below`. Only a `FollowedCall` ends later.
 - At most `WINDOW` numbers are between `acked_below` and the next number, and their requests have at most
   `UNANSWERED_BYTES_MAX` bytes. Further writes wait in line. If the line is full, they are refused with `overloaded`.
 - The keep-alive of a lease does not wait in line. Otherwise a program that writes more than its cluster can take would
@@ -20,8 +20,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
 
 from msgspec import Raw
+from msgspec.structs import replace
 
 from kvstore.client.call import Call, Dispatcher
 from kvstore.client.pool import Reason, Route
@@ -42,6 +45,8 @@ LINE_MAX = 16 * WINDOW
 # A session lives 60 s without a request, so three renewals in a row would have to get lost. If a session's time is
 # shorter, it is renewed more often.
 RENEW_EVERY_S = 20.0
+# After an outage of this length, the store may have forgotten the session, and with it the answer.
+FOLLOWED_S = 60.0
 
 # The leader gives these refusals by itself, for what holds at that moment. They say nothing about an earlier attempt.
 _REFUSED_BEFORE_THE_LOG = frozenset({"unauthenticated", "access_denied", "quota_exceeded"})
@@ -163,6 +168,53 @@ class WriteCall(Call):
         else:
             self.rest()
             self._sessions.readmit(self)
+
+
+class FollowedCall(WriteCall):
+    """A write whose caller wants to learn the outcome even after the deadline.
+
+    If the write is in doubt at its deadline, the caller gets `OutcomeUnknown` as usual. But the call goes on with
+    `nothing`, a request without any effect, under the same number. If the write has taken effect, the store repeats its
+    answer. Otherwise `nothing` uses the number up, so the write can never take effect. `on_late` gets either answer.
+    It gets none if the store does not answer within `FOLLOWED_S`.
+    """
+
+    __slots__ = ("_is_late", "_nothing", "_on_late")
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        loop: asyncio.AbstractEventLoop,
+        deadline: float,
+        request: bytes,
+        sessions: Sessions,
+        nothing: bytes,
+        on_late: Callable[[Any], object],
+    ) -> None:
+        super().__init__(dispatcher, loop, deadline, request, sessions)
+        self._nothing = nothing
+        self._on_late = on_late
+        self._is_late = False
+
+    def frame(self, frame_id: int) -> ClientFrame:
+        frame = super().frame(frame_id)
+        return replace(frame, request=Raw(self._nothing)) if self._is_late else frame
+
+    def expire(self) -> None:
+        error = self.late("no answer in time", "timeout")
+        if self._is_late or self.future.done() or not isinstance(error, OutcomeUnknown):
+            super().expire()
+            return
+        self._is_late = self.in_doubt = True
+        self.future.set_exception(error)
+        self.future = self.future.get_loop().create_future()
+        self.future.add_done_callback(self._tell)
+        self.deadline += FOLLOWED_S
+        self._dispatcher.hold(self)
+
+    def _tell(self, future: asyncio.Future[object]) -> None:
+        if future.exception() is None:
+            self._on_late(future.result())
 
 
 class Sessions:

@@ -40,6 +40,7 @@ from kvstore.gateway.store import (
     NOT_RUN,
     TIMEOUT_S,
     Answered,
+    Late,
     Store,
     error_reply,
     loading,
@@ -322,7 +323,9 @@ class Connection(asyncio.Protocol):
                 self.abort()
         self._count_memory()
 
-    def run(self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool) -> None:
+    def run(
+        self, args: Command, then: Callable[[bytes, int], bytes | None], *, writes: bool, on_late: Late | None = None
+    ) -> None:
         """Run one command on the store. `then` gets its reply, and the revision at which it was given. It returns the
         reply for the client, or None if it answers later."""
 
@@ -331,7 +334,7 @@ class Connection(asyncio.Protocol):
             if final is not None:
                 self.answer(final)
 
-        self.submit([args], answered, writes=writes, size_bytes=sum(map(len, args)))
+        self.submit([args], answered, writes=writes, size_bytes=sum(map(len, args)), on_late=on_late)
 
     def run_in_sandbox(self, script_run: ScriptRun) -> None:
         """Run commands that need more than one request to the store."""
@@ -548,7 +551,9 @@ class Connection(asyncio.Protocol):
         self._begin(commands, size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
         self.submit(commands, self.answer_at, writes=writes, size_bytes=size_bytes)
 
-    def submit(self, commands: list[Command], answered: Answered, *, writes: bool, size_bytes: int) -> None:
+    def submit(
+        self, commands: list[Command], answered: Answered, *, writes: bool, size_bytes: int, on_late: Late | None = None
+    ) -> None:
         """Run commands on the store. If they cannot run together, run them one by one."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
 
@@ -570,7 +575,7 @@ class Connection(asyncio.Protocol):
             else:
                 answered(refusal(answer), revision)
 
-        self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until)
+        self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
 
     async def _read_in_pages(self, args: Command, answered: Answered) -> None:
         """Run a read whose reply is too large for one request. It ends if the client leaves."""

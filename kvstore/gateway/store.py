@@ -65,6 +65,9 @@ _LOOKED_AT_MAX = 8
 Answered = Callable[[bytes, int], object]
 """Gets the replies, and a revision: whatever has changed since them is newer. If the store did not answer, that is
 `NO_REVISION`, and there is one error."""
+Late = Callable[[bytes | None], object]
+"""May be called after `ERR outcome unknown`, if the store answers again soon: with the replies, or with None if the
+block has not run."""
 NO_REVISION = -1
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; send only this command again: "
@@ -95,7 +98,7 @@ class Waiting:
     """A block that waits for its answer. `needs_log` is true if it has to go through the log, as all writes have to.
     If `may_wait` is false, it does not wait for a turn, and gets `answers.DEFERRED` instead."""
 
-    __slots__ = ("answered", "block", "may_wait", "needs_log", "size_bytes", "until", "writes")
+    __slots__ = ("answered", "block", "may_wait", "needs_log", "on_late", "size_bytes", "until", "writes")
 
     def __init__(self, block: Block, answered: Answered, *, writes: bool, size_bytes: int, until: float) -> None:
         self.block = block
@@ -103,6 +106,7 @@ class Waiting:
         self.writes = self.needs_log = self.may_wait = writes
         self.size_bytes = size_bytes
         self.until = until
+        self.on_late: Late | None = None
 
 
 class Store:
@@ -119,12 +123,23 @@ class Store:
         self._reads = _Lane(self, writes=False)
         self._key_lanes: dict[bytes, _Lane] = {}  # by the key of the record
 
-    def run(self, block: Block, answered: Answered, *, writes: bool, size_bytes: int, until: float) -> None:
+    def run(
+        self,
+        block: Block,
+        answered: Answered,
+        *,
+        writes: bool,
+        size_bytes: int,
+        until: float,
+        on_late: Late | None = None,
+    ) -> None:
         """Run a block. `answered` may also get `answers.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has changed.
 
         `until` is the time of the loop at which the answer has to be there.
         """
-        self._add(Waiting(block, answered, writes=writes, size_bytes=size_bytes, until=until))
+        waiting = Waiting(block, answered, writes=writes, size_bytes=size_bytes, until=until)
+        waiting.on_late = on_late
+        self._add(waiting)
 
     async def ask(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
         """Run a block, and return what `run` tells. If this is cancelled, the block may still take effect."""
@@ -271,7 +286,8 @@ class _Lane:
             timeout_s = min([one.until for one in sent]) - now
             try:
                 if self._turn is None:
-                    future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s)
+                    late = partial(_tell_late, sent) if self._writes and any(one.on_late for one in sent) else None
+                    future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s, on_late=late)
                 else:
                     future = self._turn.commit(request, timeout_s)
             except KvError as failure:
@@ -321,6 +337,14 @@ class _Lane:
             took_s = asyncio.get_running_loop().time() - sent_at
             slow = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
             self._send(slow if failure is None or isinstance(failure, (Refused, GatewayBusy)) else str(failure))
+
+
+def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
+    """Hand out the answers to a request whose outcome was unknown."""
+    for place, one in enumerate(sent):
+        if one.on_late is not None:
+            has_run = result.answers and not result.answers[place][:1].isalpha()
+            one.on_late(result.answers[place] if has_run else None)
 
 
 def refusal(answer: bytes) -> bytes:

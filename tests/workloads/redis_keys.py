@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 from kvstore import Client
+from kvstore.protocol import model
 from tests.checkers.history import Entry, History
 from tests.checkers.linearizability import check
 from tests.checkers.redis_keys import Block, Command, RedisModel
@@ -74,12 +75,15 @@ class RedisKeysWorkload:
         self._groups = [_Group(f"g{number}") for number in range(1, hot + 1)]
         self._hot = list(self._groups)
         self._stuck = ""
+        self._observed: set[OwnGateway] = set()
+        self._put_back: list[model.Block] = []
 
     async def set_up(self, kv: Client) -> None:
         """Nothing to do: keys do not exist at first."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         gateway = self._gateways.of(kv)
+        self._observe(gateway)
         place = chance.randrange(len(self._hot))
         if self._hot[place].is_worn_out:
             self._hot[place] = _Group(f"g{len(self._groups) + 1}")
@@ -105,6 +109,25 @@ class RedisKeysWorkload:
         else:
             acts = [self._step] * chance.randint(1, TOGETHER_MAX)
         await all_ended(map(use, acts))
+
+    def _observe(self, gateway: OwnGateway) -> None:
+        """If a BLPOP with an unknown outcome has taken an element, the gateway puts it back. Record that as an
+        operation of its own, which may take effect once."""
+        if gateway in self._observed:
+            return
+        self._observed.add(gateway)
+        run = gateway.backend.own.run
+
+        def observed(block: model.Block, *args: Any, **options: Any) -> None:
+            if options.get("on_late") and block.commands[0][0] == b"LPUSH":
+                _, key, element = block.commands[0]
+                group = next((group for group in self._groups if key == self._key(group, b"l")), None)
+                if group is not None and not any(block is known for known in self._put_back):
+                    self._put_back.append(block)
+                    self._begin(-2, group, [(b"LPUSH", b"l", element)]).unknown("it is put back")
+            run(block, *args, **options)
+
+        gateway.backend.own.run = observed  # type: ignore[method-assign]
 
     async def _step(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
         kind = chance.random()

@@ -3,7 +3,8 @@
 The command runs on the store as if it did not wait. If it returns null, the client waits here for a change of one of
 its keys, and the command runs again. Clients that wait for the same key get their turn in the order in which they came.
 
-A client may give up while the store takes something for it. As it can never get that, it goes back to where it was.
+A client may give up while the store takes something for it, or get `ERR outcome unknown` because the store is slow. As
+it can never get what was taken, that goes back to where it was.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ import hiredis
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
-from kvstore.gateway.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S
+from kvstore.gateway.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S, Store
+from kvstore.protocol.model import Block
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import NO_LIST, error
 from kvstore.redis.run import find
@@ -37,6 +39,7 @@ class _Wait:
         """`has_begun` is true if the keys had the right type when the client began to wait."""
         self._connection = connection
         self._waits = connection.backend.waits_of(connection.store)
+        self._store, self._database = connection.store, connection.database
         self._args = args
         self._writes = find(args).writes
         database = connection.store.root + b"%d/" % connection.database
@@ -62,7 +65,8 @@ class _Wait:
         if self._has_begun and not self._is_short:
             self._connection.renew()  # the client may have waited for hours
         again = [b"_WRITE_AGAIN" if self._writes else b"_READ_AGAIN"] if self._has_begun else []
-        self._connection.run([*again, *self._args], self._tried, writes=self._writes)
+        on_late = self._give_back if self._args[0].upper() in _TAKES else None
+        self._connection.run([*again, *self._args], self._tried, writes=self._writes, on_late=on_late)
 
     def _tried(self, reply: bytes, revision: int) -> bytes | None:
         self._is_trying = False
@@ -79,8 +83,13 @@ class _Wait:
                 self._waits.add(self, revision)
             return None
         if self._connection.is_closing:
-            _give_back(self._connection, _opposite(self._args, reply))
+            self._give_back(reply)
         return self._over(reply)
+
+    def _give_back(self, reply: bytes | None) -> None:
+        """Put back what an attempt has taken, because the client will never get it."""
+        if reply is not None and (command := _opposite(self._args, reply)):
+            _put_back(self._store, Block(self._database, 2, (tuple(command),)))
 
     def _over(self, reply: bytes) -> bytes:
         if self._timer is not None:
@@ -97,17 +106,16 @@ class _Wait:
             self._connection.answer(self._over(self._end or self._null))
 
 
-def _give_back(connection: Connection, command: Command) -> None:
-    """Run the command that undoes an attempt, until the store has done it. Do nothing if the command is empty."""
+def _put_back(store: Store, block: Block) -> None:
+    """Run the block that undoes an attempt. Repeat it as long as it surely has not run."""
+    loop = asyncio.get_running_loop()
 
-    def done(reply: bytes, _revision: int) -> None:
-        if reply.startswith((LOADING, NOT_RUN)):
-            asyncio.get_running_loop().call_later(_GIVE_BACK_EVERY_S, _give_back, connection, command)
+    def done(reply: bytes | None, _revision: int = NO_REVISION) -> None:
+        if reply is None or reply.startswith((LOADING, NOT_RUN)):
+            loop.call_later(_GIVE_BACK_EVERY_S, _put_back, store, block)
 
-    if command:
-        connection.has_run = False  # otherwise `LOADING` would become another error
-        connection.renew()
-        connection.run(command, done, writes=True)
+    size_bytes = sum(map(len, block.commands[0]))
+    store.run(block, done, writes=True, size_bytes=size_bytes, until=loop.time() + TIMEOUT_S, on_late=done)
 
 
 def _opposite(args: Command, reply: bytes) -> Command:

@@ -8,7 +8,11 @@ from random import Random
 from typing import Any, cast
 from unittest import mock
 
+import pytest
+
+from kvstore.client.call import Call, Dispatcher
 from kvstore.client.client import Client
+from kvstore.client.session import FollowedCall
 from kvstore.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import DEFERS, Block, CommandsResult, RunCommands
@@ -23,7 +27,9 @@ class SilentClient:
     def __init__(self) -> None:
         self.sent: list[tuple[RunCommands, float, asyncio.Future[CommandsResult]]] = []
 
-    def run_commands(self, request: RunCommands, *, writes: bool, timeout: float) -> asyncio.Future[CommandsResult]:
+    def run_commands(
+        self, request: RunCommands, *, writes: bool, timeout: float, on_late: object
+    ) -> asyncio.Future[CommandsResult]:
         future: asyncio.Future[CommandsResult] = asyncio.get_running_loop().create_future()
         self.sent.append((request, timeout, future))
         return future
@@ -145,6 +151,37 @@ async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_a
     client.sent.pop()[2].set_exception(Unavailable("no leader"))
     await until(lambda: client.sent)
     assert list(client.sent[0][0].blocks[0].commands[0]) == [b"LPUSH", b"jobs", b"j"]
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_path: Path, arrives: bool) -> None:
+    attempt, calls = Dispatcher.attempt, list[Call]()
+
+    def lose_the_first(dispatcher: Dispatcher, call: Call) -> None:
+        """Let the deadline of the pop pass, after its request has arrived or was lost."""
+        if calls or not isinstance(call, FollowedCall):
+            attempt(dispatcher, call)
+            return
+        calls.append(call)
+        if arrives:
+            attempt(dispatcher, call)
+        call.in_doubt = True
+        dispatcher.done(call)
+        asyncio.get_running_loop().call_soon(call.expire)
+
+    async with embedded_store(tmp_path / "store") as store:
+        with OwnGateway(store, Random(1)).connected() as redis:
+            await redis.run((b"RPUSH", b"jobs", b"a", b"b"))
+            before = (await store.range(b"redis/0/jobs")).revision
+            with mock.patch.object(Dispatcher, "attempt", lose_the_first):
+                assert str(*await redis.run((b"BLPOP", b"jobs", b"0"))).startswith("ERR outcome unknown")
+            if not arrives:
+                calls[0].wake()
+            await until(calls[0].future.done)
+            if arrives:
+                async with store.watch(b"redis/0/jobs", from_revision=before + 1) as changes:
+                    await anext(changes), await anext(changes)  # it is taken, and put back
+            assert await redis.run((b"LRANGE", b"jobs", b"0", b"-1")) == [[b"a", b"b"]]
 
 
 async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_it(tmp_path: Path) -> None:
