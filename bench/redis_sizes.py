@@ -37,7 +37,7 @@ _JOBS_PER_S = 5_000
 _RANKS = 100
 # Keys or members that one request prepares.
 _TOGETHER = 1_000
-# redis-py's default. It holds for the measured commands, too.
+# redis-py's default. It also holds for the measured commands.
 _TIMEOUT_S = 5.0
 
 
