@@ -299,11 +299,12 @@ class Counts:
         self._large = [] if unfinished is None else [unfinished]
         self._changed.pop(0, None)
         for number, node in self._changed.items():
-            if node is None:
-                self._view.delete(self._prefix + b"%d" % number)
-            else:
+            key = self._prefix + b"%d" % number
+            if node is not None:
                 self._view.work.spend(_NODE_US + len(node.starts[-1]) * len(node.starts) // _BYTES_PER_US)
-                self._view.put(self._prefix + b"%d" % number, _encode(_shortened(node)))
+                self._view.put(key, _encode(_shortened(node)))
+            elif self._view.get(key) is not None:  # the request that drops a node may have made it, by `fill`
+                self._view.delete(key)
         self._changed.clear()
         return Top(_shortened(self._nodes[0]), self.end, self._last_number, unfinished)
 

@@ -5,8 +5,8 @@ A key that has expired is hidden from that moment. It is deleted by the next com
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import islice
+from operator import itemgetter
 
 from msgspec.structs import replace
 
@@ -77,12 +77,10 @@ def sweep(db: Database, args: Args) -> Reply:
         prefix = table + garbage.tag
         records = view.scan(prefix + garbage.start, prefix + garbage.end if garbage.end else prefix_end(prefix))
         most = _SWEPT_MAX // 2 if garbage.linked else _SWEPT_MAX
-        found, _ = shared.portion(records, most, lambda one: len(one[0]) + len(one[1]))
-        for key, member in found:
-            size_bytes += len(key) + len(member)
-            changes[key] = None
-            if garbage.linked:
-                changes.update(_linked(view, table, garbage, member_of(key[len(prefix) :], member)[0]))
+        found, _ = shared.portion((_swept(view, table, garbage, *one) for one in records), most, itemgetter(1))
+        for keys, read_bytes in found:
+            size_bytes += read_bytes
+            changes.update(dict.fromkeys(keys))
         # The next step begins at a record. So it does not have to skip the deleted ones, and `cuts.py` relies on it.
         following = next(records, None)
         changes[note] = following and encode_garbage(replace(garbage, start=following[0][len(prefix) :]))
@@ -96,13 +94,22 @@ def sweep(db: Database, args: Args) -> Reply:
     return len(changes)
 
 
-def _linked(view: View, table: bytes, garbage: Garbage, name: bytes) -> Iterator[tuple[bytes, None]]:
-    """Yield the key of the record that goes with a removed member, unless it was written again since."""
-    end, is_stale = stale_of(name, garbage.tag) if garbage.linked == Linked.MEMBER else orphan_of(name)
-    place = place_of(garbage.links + end)
-    key = table + garbage.links_tag + place
-    if (value := view.get(key)) is not None and is_stale(member_of(place, value)[1]):
-        yield key, None
+def _swept(view: View, table: bytes, garbage: Garbage, key: bytes, value: bytes) -> tuple[list[bytes], int]:
+    """Return the keys to delete for the record of a removed member, and the bytes that were read for them.
+
+    The linked record goes too, unless it was written again since. It may be much larger than the first one.
+    """
+    keys, size_bytes = [key], len(key) + len(value)
+    if garbage.linked:
+        name, _ = member_of(key[len(table) + len(garbage.tag) :], value)
+        end, is_stale = stale_of(name, garbage.tag) if garbage.linked == Linked.MEMBER else orphan_of(name)
+        place = place_of(garbage.links + end)
+        linked_key = table + garbage.links_tag + place
+        if (linked := view.get(linked_key)) is not None:
+            size_bytes += len(linked_key) + len(linked)
+            if is_stale(member_of(place, linked)[1]):
+                keys.append(linked_key)
+    return keys, size_bytes
 
 
 def _sweep_one_table(db: Database) -> int:

@@ -30,13 +30,14 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 from kvstore.protocol import versions
 from kvstore.redis.cuts import Linked
 from kvstore.redis.database import COUNTED, Database, Key, Kind
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import real
+from kvstore.redis.table import DELETED_MAX
 from kvstore.work import paced
 
 Scored = tuple[bytes, bytes]
@@ -238,7 +239,7 @@ def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str)
                 _end_at(key, SCORE + run[0][1] + run[0][0])
         return len(run)
     db.notify("z", event, key.name)
-    size = count_between(key, start, end)
+    size = count_between(key, start, end) if table.is_far(DELETED_MAX) else _count_smaller_side(key, start, end)
     if size == count(key):
         _delete(db, key.name)
         return size
@@ -248,6 +249,18 @@ def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str)
         table.uncount(rank, rank + size)
     following = next((SCORE + packed + member for member, packed in scan(key, end)), MEMBER)
     table.cut(start, end, size, (SCORE if is_lowest else start, following), Linked.MEMBER, MEMBER)
+    return size
+
+
+def _count_smaller_side(key: Key, start: bytes, end: bytes) -> int:
+    """Do what `count_between` does, for a set whose index is not ready. Read the members in the range and the others by
+    turns, until one side ends. So an old set of any size can be cut down to a few members."""
+    others = chain(scan(key, end=start), scan(key, end))
+    size = 0
+    for _ in scan(key, start, end):
+        if next(others, None) is None:
+            return count(key) - size
+        size += 1
     return size
 
 

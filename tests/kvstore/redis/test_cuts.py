@@ -8,7 +8,8 @@ from random import Random
 
 import pytest
 
-from kvstore.protocol import model
+from kvstore import work
+from kvstore.protocol import model, versions
 from kvstore.redis import counts, cuts, elements, expiry, sorted_sets, stream_blocks, stream_groups, table
 from kvstore.redis.database import decode_record
 from kvstore.redis.table import Large
@@ -187,3 +188,35 @@ def test_neither_a_removal_nor_a_read_after_it_meets_all_records(
     before = node.look(block(read))
     assert node.run(block("_SWEEP")) != [b":0\r\n"]
     assert node.look(block(read)) == before
+
+
+def test_large_linked_records_do_not_stop_the_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each pending entry holds the name of its consumer. A step that is refused would be refused for ever."""
+    monkeypatch.setattr(table, "DELETED_MAX", 10)
+    node, name = Node(), "c" * 100_000
+    node.run(block(*ADDED[:30], "XGROUP CREATE k g 0", f"XREADGROUP GROUP g {name} STREAMS k >"))
+    assert node.run(block(f"XGROUP DELCONSUMER k g {name}")) == [b":30\r\n"]
+    monkeypatch.setattr(model, "REPLACED_BYTES_MAX", 2_000_000)
+    assert [node.run(block("_SWEEP"))[0][:1] for _ in range(3)] == [b":"] * 3
+    assert node.run(block("_SWEEP")) == [b":0\r\n"]
+
+
+@pytest.mark.parametrize("is_changed", [False, True], ids=["no index", "half an index"])
+def test_an_old_set_of_any_size_can_be_cut_down(is_changed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "DELETED_MAX", 10)
+    monkeypatch.setattr(counts, "_FREE_NAMES", 300)
+    node = Node()
+    added = block("ZADD k " + " ".join(f"{n} {n}" for n in range(SIZE)))
+    node.do(model.RunCommands(ROOT, (added,)), version=versions.WITH_REDIS_LOAD - 1)
+    node.run(block("ZINCRBY k 0.5 0" if is_changed else "PING"))
+    monkeypatch.setattr(work, "WORK_US_MAX", SIZE)
+    assert node.run(block(f"ZREMRANGEBYSCORE k 5 {SIZE - 6}", "ZRANK k 2999")) == [b":2990\r\n:9\r\n"]
+
+
+@pytest.mark.usefixtures("small")
+def test_a_request_may_drop_nodes_of_the_index_that_it_has_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(elements, "SEARCHED_MAX", 10)
+    store = Store()
+    run(store, "RPUSH l first " + "x " * 300 + "last")
+    assert run(store, "LREM l 0 x", "LINDEX l 1") == [b":300\r\n", b"$4\r\nlast\r\n"]
+    sweep_all(store)
