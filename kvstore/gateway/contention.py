@@ -105,6 +105,9 @@ class Line:
                 size_bytes += sum([sum(map(len, command)) for command in waiting[0].commands])
                 if size_bytes > _TOGETHER_BYTES_MAX or runs[0].runs_alone or waiting[0].runs_alone:
                     break
+                # The store checks WATCH before the batch, so it would miss what the runs before this one write.
+                if waiting[0].watched:
+                    break
             runs.append(waiting.popleft())
             room -= len(runs[-1].parts)
         # The pipelines share the room that is left. So a long one keeps no other client waiting.

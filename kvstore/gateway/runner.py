@@ -14,6 +14,8 @@ If other writers are faster, the runs go to a line that takes turns at the leade
 2. During the turn, other writes of these keys wait. The commit goes before them, and ends the turn.
 3. If a run has lost before, the turn also guards each further key that the batch reads. If such a key has changed in
    between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
+4. A turn does not help against keys that expire, or that the access key may not write. So if a batch loses again and
+   has written nothing, it runs on a snapshot. That also happens if the store refuses to check so many keys for it.
 
 Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
 """
@@ -107,20 +109,24 @@ class Runner:
 
     async def _read(self, run: ScriptRun) -> None:
         """Do a run that only reads. It reads a snapshot, so it needs no turn, and no writer can make it run again."""
+        task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts)
+        until = asyncio.get_running_loop().time() + _READ_S
+        outcome, revision = await self._on_snapshot(task, until, _READ_IN_SANDBOX_S)
+        if isinstance(outcome, Done):
+            run.answered(outcome.replies[0], revision)
+        else:
+            run.answered(outcome.reply, NO_REVISION)
+
+    async def _on_snapshot(self, task: Run, until: float, limit_s: float) -> tuple[Done | Failed, int]:
+        """Do a task on the keys as they are now. Return its outcome, and the revision of this moment."""
         snapshot = Snapshot(self._store)
         try:
             await snapshot.begin()
         except (KvError, CommandError) as failure:
-            run.answered(error_reply(failure) if isinstance(failure, KvError) else error(failure.text), NO_REVISION)
-            return
-        task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts)
-        until = asyncio.get_running_loop().time() + _READ_S
-        outcome = await self._carry_out(task, until, _READ_IN_SANDBOX_S, snapshot)
-        if isinstance(outcome, Done):
-            run.answered(outcome.replies[0], snapshot.revision)
-        else:
-            assert isinstance(outcome, Failed), "the keys of a snapshot do not change"
-            run.answered(outcome.reply, NO_REVISION)
+            return Failed(error_reply(failure) if isinstance(failure, KvError) else error(failure.text)), NO_REVISION
+        outcome = await self._carry_out(task, until, limit_s, snapshot)
+        assert isinstance(outcome, (Done, Failed)), "the keys of a snapshot do not change"
+        return outcome, snapshot.revision
 
     def _go_on(self, line: Line) -> None:
         if line.worker is None and line.waiting:
@@ -179,8 +185,9 @@ class Runner:
         parts = [part for run in runs for part in run.parts]
         task, began = Run(self._store.root, self._store.chance.getrandbits(62), parts), loop.time()
         lost_s = max([run.lost_s for run in runs if run.lost_s is not None], default=None)
+        limit_s = _ALONE_S if len(parts) == 1 else _TOGETHER_S
         for _ in range(_RUNS_IN_TURN_MAX):
-            outcome = await self._carry_out(task, until, _ALONE_S if len(parts) == 1 else _TOGETHER_S)
+            outcome = await self._carry_out(task, until, limit_s)
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
@@ -203,6 +210,11 @@ class Runner:
             else:
                 answer = b""
         turn.end()
+        is_stuck = answer.startswith(answers.REFUSED) or (answer == answers.CHANGED and lost_s is not None)
+        if is_stuck and not (isinstance(done, Done) and done.commands) and not any(run.watched for run in runs):
+            read, read_at = await self._on_snapshot(task, until, limit_s)
+            if isinstance(read, Done) and not read.commands:
+                done, answer, revision = read, b"", read_at
         if answer == answers.CHANGED or answer.startswith(answers.DEFERRED):
             for run in runs:
                 run.lost_s = loop.time() - began

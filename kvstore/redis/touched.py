@@ -21,7 +21,7 @@ class Touched(Struct, frozen=True):
 
 
 def touched(root: bytes, database: int, commands: Iterable[Args], rules: int = VERSION) -> Iterator[Touched]:
-    """Yield what the commands touch. Those that the version `rules` does not know touch nothing, and fail later.
+    """Yield what the commands touch. A command that the version `rules` does not know touches nothing.
 
     A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,
     are left out.

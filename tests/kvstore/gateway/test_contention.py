@@ -138,6 +138,19 @@ def test_the_scripts_of_a_pipeline_take_effect_together_and_in_order(world: Worl
     assert [reply if isinstance(reply, int) else None for reply in replies] == [102, None, 103, 104, None, None, 105]
 
 
+def test_watch_sees_what_a_script_that_waits_at_the_same_time_writes(world: World) -> None:
+    own = world.gateway()
+
+    async def race() -> list[Any]:
+        with own.connected() as first, own.connected() as second:
+            for redis in (first, second):
+                await redis.run((b"WATCH", b"other"))
+            replies = await asyncio.gather(*[redis.run((b"MULTI",), OTHER, (b"EXEC",)) for redis in (first, second)])
+        return [each[-1] for each in replies]
+
+    assert world.cluster.do(race()) == [[1], None]
+
+
 def test_a_turn_does_not_let_a_script_disturb_the_turn_for_another_key(world: World) -> None:
     own, other = world.gateway(), world.gateway()
     for _ in range(2):
@@ -188,6 +201,26 @@ def test_a_large_read_ends_although_its_key_is_being_written(world: World, monke
     world.seconds_for("push", 3)
     script = b"return #redis.call('LRANGE', 'jobs', 0, -1)"
     assert world.timed(world.ask(own, (b"EVAL_RO", script, b"0"))) < 0.5
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        b"return #redis.call('LRANGE', 'jobs', 0, -1)",
+        b"for i = 1, 700 do redis.call('GET', string.rep('k', 3000) .. i) end",  # too much for one request
+    ],
+    ids=["contested", "many keys"],
+)
+def test_a_script_needs_no_right_to_write(world: World, script: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
+    world.cluster.do(world.cluster.client(*NAMES).access_add("ops", secret=SECRET, admin=True))
+    own, reader = world.gateway("ops"), world.gateway("reader")
+    world.cluster.do(own.backend.own.client.access_add("reader", secret=SECRET, read=["redis/"]))
+    world.cluster.do(world.ask(own, (b"RPUSH", b"jobs", *[b"job"] * 400)))
+    for _ in range(3):
+        world.loop("push", own, PUSH)
+    world.seconds_for("push", 3)
+    assert world.timed(world.ask(reader, (b"EVAL", script, b"0"))) < 0.5
 
 
 @pytest.mark.parametrize("pop", [POP, POP_UNDECLARED], ids=["declared", "undeclared"])
