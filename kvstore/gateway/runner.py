@@ -15,7 +15,7 @@ If other writers are faster, the runs go to a line that takes turns at the leade
 3. If a run has lost before, the turn also guards each further key that the batch reads. If such a key has changed in
    between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
 4. A turn does not help against keys that expire, or that the access key may not write. So if a batch loses again and
-   has written nothing, it runs on a snapshot. That also happens if the store refuses to check so many keys for it.
+   has written nothing, it runs on a snapshot. That also happens if the store refuses to check its reads.
 
 Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
 """
