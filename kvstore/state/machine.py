@@ -86,6 +86,8 @@ FLUSH_BYTES = 64 * 1024 * 1024
 # It also asks after this many compactions of history. Each one deletes ranges that cover those before it, and until a
 # flush, RocksDB's time and memory for them grow with the square of their number.
 _FLUSH_COMPACTIONS = 50
+# To replay a request with Redis commands takes as long as this many simple requests, before its first command.
+_REDIS_REQUESTS = 8
 
 # How often log time must be written while there are leases. If all nodes restart, or another one leads, leases may last
 # longer by this time. One entry in five seconds costs an idle cluster almost nothing.
@@ -335,7 +337,9 @@ class Machine:
                 if entry.clocks is None and redis_time is not None:
                     answer = SENT_BACK  # a new leader did not know the time yet
                 else:
+                    changed_before = len(changes)
                     answer = run_writes(view, request, redis_time or of_log_time(log_time_ms))  # type: ignore[arg-type]
+                    self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
                 answer = self._administer(view, len(results), item)
             if answer is SENT_BACK:
@@ -797,6 +801,12 @@ class Machine:
                 step()
             except StorageFailed as error:
                 self._stopped += f"; and at the end {error}"
+
+
+def _as_requests(request: RunCommands, changed: int) -> int:
+    """Return how many simple requests take about as long to replay as Redis commands that have changed this number of
+    records. One request may have thousands of commands, and one command may change thousands of records."""
+    return _REDIS_REQUESTS + max(changed, sum([len(block.commands) + len(block.watched) for block in request.blocks]))
 
 
 def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:

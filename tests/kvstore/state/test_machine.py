@@ -15,7 +15,19 @@ import pytest
 
 from kvstore.protocol import versions
 from kvstore.protocol.errors import InternalError, KvError, StartupError
-from kvstore.protocol.model import Add, Compact, CompactResult, Delete, OpenSession, Put, PutResult, Range, Txn
+from kvstore.protocol.model import (
+    Add,
+    Block,
+    Compact,
+    CompactResult,
+    Delete,
+    OpenSession,
+    Put,
+    PutResult,
+    Range,
+    RunCommands,
+    Txn,
+)
 from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.state import layout, machine, mvcc
 from kvstore.state.machine import DATA, MEMBERS, NOOP, Machine
@@ -218,6 +230,19 @@ def test_a_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: 
     assert not node.machine.flush_due()
     monkeypatch.setattr(machine, "FLUSH_BYTES", 100)
     node.apply(Put(b"a", bytes(100)))
+    assert node.machine.flush_due()
+
+
+@pytest.mark.parametrize(
+    "commands", [((b"INCR", b"n"),) * 2000, ((b"SADD", b"s", *[b"%d" % number for number in range(2000)]),)]
+)
+def test_a_flush_is_due_after_one_request_with_many_commands_or_records(
+    node: Node, monkeypatch: pytest.MonkeyPatch, commands: tuple[tuple[bytes, ...], ...]
+) -> None:
+    monkeypatch.setattr(machine, "FLUSH_REQUESTS", 1000)
+    node.apply(RunCommands(b"redis/", (Block(0, 2, ((b"INCR", b"n"),)),)))
+    assert not node.machine.flush_due()
+    node.apply(RunCommands(b"redis/", (Block(0, 2, commands),)))
     assert node.machine.flush_due()
 
 
