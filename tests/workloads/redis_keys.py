@@ -104,6 +104,7 @@ class RedisKeysWorkload:
             gateways = [gateway, self._gateways.of(kv, 1)]
             await all_ended(self._contend(one, worker, group, chance, by_script=by) for one in gateways for by in _BOTH)
             return
+        acts: list[Callable[[RedisClient, int, _Group, Random], Awaitable[None]]]
         if kind < 0.2:
             acts = [self._come_and_go, *[partial(self._change_watched, read=(b"GET", b"s"))] * 2]
         else:
