@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.protocol.backup import FORMAT, BackupWriter, Header, SavedLease
+from kvstore.protocol.backup import FORMAT, FORMAT_WITHOUT_REDIS_TIME, BackupWriter, Header, SavedLease
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import (
     LEASE_TTL_MS_MIN,
@@ -178,7 +178,7 @@ class Source(Protocol):
     """The calls of the client that a backup uses. (`Client` imports this module, so this module cannot import
     `Client`.)"""
 
-    async def status(self) -> NodeStatus: ...
+    async def status(self, address: str = "") -> NodeStatus: ...
     async def access_list(self) -> tuple[AccessKey, ...]: ...
     async def certificates_revoked(self) -> dict[str, int]: ...
     async def export(self, export: int = 0, page: int = 0, *, address: str) -> ExportPage: ...
@@ -215,12 +215,14 @@ async def back_up(
         made_ms = wall_ms()
         try:
             pages = _exported(client, await client.export(address=address), address)
+            leapt_ms = (await client.status(address)).redis_leapt_ms  # it must not be older than the records
         except Unavailable:
             if attempt == _ATTEMPTS_MAX:
                 raise
             continue
         try:
-            header = Header(FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors)
+            format = FORMAT_WITHOUT_REDIS_TIME if leapt_ms is None else FORMAT
+            header = Header(format, status.cluster_id, 0, made_ms, version, status.ancestors, leapt_ms)
             return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread)
         except (Refused, Unavailable):
             if attempt == _ATTEMPTS_MAX or start is None:

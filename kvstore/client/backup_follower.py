@@ -196,13 +196,16 @@ class Follower:
         if page.access_digest != chain.access_digest:
             access = SavedAccess(await self._client.access_list(), await self._client.certificates_revoked())
             await self._check_cluster()
+        leapt_ms = (await self._client.status()).redis_leapt_ms if page.commits or access else None
         commits = self._timed(page)
         has_all = page.next_revision > page.revision
         until_ms = max(chain.time_ms, asked_ms, *(timed.latest_ms for timed in commits[-1:]))
         if not has_all:
             until_ms = commits[-1].earliest_ms - 1  # further commits may have the same time
         revision = page.next_revision - 1
-        step = Step(revision, chain.time_ms, until_ms, page.clock_ms, page.lag_ms, commits, tuple(renewals), access)
+        step = Step(
+            revision, chain.time_ms, until_ms, page.clock_ms, page.lag_ms, commits, tuple(renewals), access, leapt_ms
+        )
         # The leases of the last millisecond come with each poll, until another entry is written.
         has_news = bool(commits or access or not set(renewals) <= set(self._renewals))
         has_news = has_news or abs(page.lag_ms - chain.lag_ms) > _SAME_LAG_MS

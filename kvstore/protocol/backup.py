@@ -1,6 +1,6 @@
 """The file format of a backup. `kvstore backup` writes such a file, and `kvstore restore` reads it.
 
-    magic                   b"kvstore backup 5\\n"
+    magic                   b"kvstore backup 6\\n"
     chunk*                  length and CRC32C (4 bytes each, big-endian), then msgpack, compressed with zlib
 
 Each chunk is one of the structs below: first a `Header`, then `Access` and `Revoked` if there are access keys and
@@ -34,7 +34,9 @@ from kvstore.protocol.packing import pack
 
 T = TypeVar("T")
 
-FORMAT = 5
+FORMAT = 6
+# The format for a cluster before version 10. The programs of such a cluster can restore it.
+FORMAT_WITHOUT_REDIS_TIME = 5
 # Formats from this one on differ only in what they may hold.
 _OLDEST = 2
 _MAGIC_STEM = b"kvstore backup "
@@ -55,7 +57,7 @@ _COMPRESSION = 1
 
 class Header(Struct, array_like=True, frozen=True, tag=0):
     """Where and when the backup was made. `made_ms` is in milliseconds since 1970, by the clock of the client.
-    `ancestors` are those of the cluster."""
+    `ancestors` are those of the cluster, and `redis_leapt_ms` is that of `NodeStatus`."""
 
     format: int
     cluster_id: str
@@ -63,6 +65,7 @@ class Header(Struct, array_like=True, frozen=True, tag=0):
     made_ms: int
     version: str
     ancestors: tuple[str, ...] = ()
+    redis_leapt_ms: int | None = None
 
 
 class _AnyHeader(Struct, array_like=True, frozen=True, tag=0):

@@ -44,6 +44,7 @@ class Step(Struct, array_like=True, frozen=True):
     - `since_ms`, `until_ms`: earlier steps have all commits up to the first time. With this step, that holds up to the
       second.
     - `seen_ms`: when the cluster answered. `lag_ms`: how far its log time was behind then.
+    - `redis_leapt_ms`: that of `NodeStatus`. Only steps with commits or access keys have it.
     """
 
     revision: int
@@ -54,6 +55,7 @@ class Step(Struct, array_like=True, frozen=True):
     commits: tuple[TimedCommit, ...]
     renewals: tuple[Renewal, ...]
     access: SavedAccess | None
+    redis_leapt_ms: int | None = None
 
 
 def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:
@@ -89,6 +91,7 @@ class Replay:
         self.revision = base_revision
         self.time_ms = 0
         self.log_time_ms = 0
+        self.redis_leapt_ms: int | None = None
         self.access = SavedAccess((), {})
         self.warnings: list[str] = []
         """Each warning names a part that may differ from the state at that moment."""
@@ -117,6 +120,8 @@ class Replay:
                     if commit.revision > base_revision:
                         yield commit
                 yield step.renewals
+                if step.redis_leapt_ms is not None:
+                    self.redis_leapt_ms = step.redis_leapt_ms
                 if last is not None and step.access is not None:
                     changed |= dict.fromkeys(_differing(self.access, step.access), (step.since_ms, step.seen_ms))
                 last, self.access, self._seen_ms = step, step.access or self.access, step.seen_ms

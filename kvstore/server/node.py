@@ -71,6 +71,7 @@ from kvstore.state.access import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
+from kvstore.state.redis_time import leapt_at_most
 from kvstore.system.certificates import CertificateFiles
 from kvstore.system.env import Environment, Log
 from kvstore.system.meters import Meter
@@ -374,6 +375,9 @@ class ServerNode:
             clock_ms=now_ms,
             ancestors=self.options.ancestors,
             behind=status.behind,
+            redis_leapt_ms=leapt_at_most(machine.redis_time, now_ms - self._log_clock.now_ms())
+            if machine.version >= versions.WITH_REDIS_LOAD
+            else None,
         )
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:

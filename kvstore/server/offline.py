@@ -160,12 +160,14 @@ def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress
         filling.access(access.keys)
     if access.revoked:
         filling.revoked(access.revoked)
-    filling.end(replay.revision, replay.log_time_ms, members)
+    filling.end(replay.revision, replay.log_time_ms, members, replay.redis_leapt_ms)
     # Members may only meet if they have the same state.
     digest = hashed.digest()
     state = hashlib.sha256(
         msgpack.encode((replay.ancestors, replay.revision, replay.log_time_ms, digest, leases, access))
     )
+    if replay.redis_leapt_ms is not None:
+        state.update(b"%d" % replay.redis_leapt_ms)
     names = tuple(key.name for key in access.keys)
     return Restored(
         replay.ancestors, state.digest(), replay.revision, hashed.count, len(leases), digest, replay.log_time_ms, names
@@ -194,7 +196,7 @@ def _fill(filling: Restoring, file: BinaryIO, members: bytes, progress: Callable
         else:
             if access_keys:
                 filling.access(access_keys)
-            filling.end(header.revision, header.made_ms, members)
+            filling.end(header.revision, header.made_ms, members, header.redis_leapt_ms)
             return Restored(
                 (header.cluster_id, *header.ancestors),
                 chunk.sha256,

@@ -11,6 +11,8 @@ brings the bounds of the real time that the clocks of a majority confirm (`raft/
 
 Until the first entry with bounds, Redis time is log time, and is not sure. So the same rule moves the deadlines of the
 keys that were written before an upgrade.
+
+A backup carries the sum of the leaps, because some deadlines in its records are too early without it.
 """
 
 from __future__ import annotations
@@ -38,6 +40,18 @@ class RedisTime(Struct, array_like=True, frozen=True, gc=False):
 def of_log_time(log_time_ms: int) -> RedisTime:
     """Return the Redis time of a state that has had no entry with bounds."""
     return RedisTime(log_time_ms, DOUBT_MS_MAX + 1, 0)
+
+
+def leapt_at_most(time: RedisTime | None, log_lag_ms: int) -> int:
+    """Return the sum of the leaps, with the largest one that may be due. Log time is `log_lag_ms` behind the clock."""
+    if time is None:
+        return max(0, log_lag_ms)
+    return time.leapt_ms + (0 if time.is_sure else time.doubt_ms)
+
+
+def restored(leapt_ms: int) -> RedisTime:
+    """Return the Redis time of a restored state. The first entry takes the time from the clocks, as after an outage."""
+    return RedisTime(0, 0, leapt_ms)
 
 
 def advance(before: RedisTime | None, stamp: ClockStamp, log_time_ms: int) -> RedisTime:

@@ -20,7 +20,7 @@ from kvstore.protocol import versions
 from kvstore.protocol.backup import PagedHash, SavedLease
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
-from kvstore.state import layout
+from kvstore.state import layout, redis_time
 from kvstore.state.access import Access
 from kvstore.state.layout import (
     ATTACHED,
@@ -117,16 +117,21 @@ class Restoring:
             deadline_ms = log_time_ms + lease.remaining_ms
             self._batch.put(LEASE + pack_u64(lease.id), layout.encode(LeaseRecord(FORMAT, lease.ttl_ms, deadline_ms)))
 
-    def end(self, revision: int, log_time_ms: int, members: bytes) -> None:
+    def end(self, revision: int, log_time_ms: int, members: bytes, redis_leapt_ms: int | None = None) -> None:
         """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.
 
         Leases go on from that time. `members` is the configuration, as consensus encodes it. The cluster's version is
         the lowest that the backup's content needs. The members may be restored by different programs, so each must
-        know it. The leader raises it soon.
+        know it. The leader raises it soon. `redis_leapt_ms` is None if the backup is from before version 10.
         """
+        time = None
+        if redis_leapt_ms is not None:  # older rules would misread and damage the records of Redis keys
+            self._version, time = versions.WITH_REDIS_LOAD, redis_time.restored(redis_leapt_ms)
         index, newest = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, newest + 1, log_time_ms)
-        position = Position(FORMAT, index, FIRST_TERM, 0, newest, newest, log_time_ms, index + 1, epoch)
+        position = Position(
+            FORMAT, index, FIRST_TERM, 0, newest, newest, log_time_ms, index + 1, epoch, redis_time=time
+        )
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
         self._batch.put(M_FORMAT, b"%d" % self._version)

@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 import kvstore
@@ -20,17 +21,21 @@ from kvstore.cli.main import run
 from kvstore.client import backup_directory, backup_follower
 from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter
 from kvstore.client.backup_follower import Follower
-from kvstore.protocol import model
-from kvstore.protocol.backup import PagedHash
+from kvstore.protocol import model, versions
+from kvstore.protocol.backup import FORMAT_WITHOUT_REDIS_TIME, BackupWriter, Header, PagedHash
 from kvstore.protocol.backup_changes import Replay, show_time
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
+from kvstore.raft.state_directory import StateDirectory
+from kvstore.redis.database import REDIS_ROOT, Kind
 from kvstore.server import offline
 from kvstore.state import machine
+from kvstore.state.layout import M_FORMAT
 from kvstore.state.storage import RocksStorage
 from kvstore.system import disk
-from kvstore.system.env import SystemChance, SystemFiles
+from kvstore.system.env import SystemChance, SystemClock, SystemFiles
 from tests.cluster.harness import until
+from tests.kvstore.client.test_backup import restored as restored_file
 from tests.patience import PATIENCE_S
 
 HOUR_MS = 3_600_000
@@ -314,3 +319,38 @@ async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monke
         for _ in range(6):
             await follower.poll()
     assert "backup_failed" in (await site.kv.status()).alarms
+
+
+async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_restore(tmp_path: Path) -> None:
+    async def ttl_s(kv: Client) -> int:
+        request = model.RunCommands(REDIS_ROOT, (model.Block(0, 3, ((b"TTL", b"key"),)),))
+        return int((await kv.run_commands(request, writes=True)).answers[0][1:])
+
+    log_time_ms = SystemClock.wall_ms() - 24 * HOUR_MS  # of a store of version 9 after long outages
+    with (tmp_path / "old").open("wb") as file:
+        writer = BackupWriter(file)
+        writer.header(Header(FORMAT_WITHOUT_REDIS_TIME, "cluster", 7, log_time_ms, "1.0"))
+        value = msgpack.encode((Kind.STRING, b"value", log_time_ms + HOUR_MS))
+        writer.record(model.Record(REDIS_ROOT + b"0/key", value, 7, 7, 1))
+        writer.leases(())
+        writer.end()
+    async with kvstore.open_embedded(restored_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
+
+        async def is_upgraded() -> bool:
+            return (await kv.status()).cluster_version == versions.VERSION
+
+        await until(is_upgraded, PATIENCE_S, "the cluster's version is raised")
+        await kv.backup(tmp_path / "idle")  # Redis time has not begun yet
+        assert 3000 < await ttl_s(kv) <= 3600
+        await kv.backup(tmp_path / "new")
+        site = Site(kv, tmp_path)
+        await site.catch_up()
+    site.restore(at_ms=site.restore()[1].time_ms)
+    for directory in (
+        site.restored,
+        *(restored_file(tmp_path / name, tmp_path / f"{name}.d") for name in ("idle", "new")),
+    ):
+        with closing(RocksStorage(StateDirectory(SystemFiles(), f"{directory}/state").current())) as storage:
+            assert storage.get(M_FORMAT) == b"%d" % versions.WITH_REDIS_LOAD  # no entry has older rules
+        async with kvstore.open_embedded(directory, timeout_s=PATIENCE_S) as kv:
+            assert 3000 < await ttl_s(kv) <= 3600

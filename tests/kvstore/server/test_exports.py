@@ -167,7 +167,7 @@ class Nodes:
         self.fails = fails
         self.asked: list[tuple[str, int]] = []
 
-    async def status(self) -> Any:
+    async def status(self, address: str = "") -> Any:
         members = tuple(Member(name, f"{name}:1", f"{name}:2", "", True) for name in ("n1", "n2", "n3", "n4"))
         return model.NodeStatus(
             name="n1", cluster_id="c", role="leader", leader="n1", leader_client_address="n1:2", term=1,
