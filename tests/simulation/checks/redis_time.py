@@ -42,7 +42,7 @@ class RedisTimeCheck:
         real_ms, are_right = self._proposed.pop(hash(payload), (0, False))
         if last is not None and (time is None or time.now_ms < last.now_ms):
             raise Broken(RULE, f"entry {index} sets Redis time back from {last} to {time} on {who}", index)
-        if time is None or time is last or not are_right:
+        if time is None or time == last or not are_right:  # an entry without clocks leaves the time as it is
             return
         ahead_ms = time.now_ms - self._world.time.wall_ms()
         if ahead_ms > _SLACK_MS and not self._may_be_ahead:
