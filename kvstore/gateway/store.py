@@ -36,6 +36,7 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailabl
 from kvstore.protocol.model import DEFERS, RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers, uploads
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.registry import UPLOADED
 from kvstore.redis.reply import error
 from kvstore.redis.touched import written_records
 from kvstore.shares import ADMINS, Caller
@@ -223,24 +224,23 @@ class _Upload:
     def __init__(self, store: Store, waiting: Waiting) -> None:
         self._store = store
         self._waiting = waiting
-        self._name = b"%032x" % store.chance.getrandbits(128)
-        self._pieces = enumerate(uploads.pieces_of(waiting.block))
+        self._commands = uploads.commands_for(waiting.block, b"%030x" % store.chance.getrandbits(120))
 
     def go_on(self) -> None:
         """Send the next piece, or after the last one the block that runs them."""
         store, waiting = self._store, self._waiting
         try:
-            number, piece = next(self._pieces, (0, None))
+            command = next(self._commands)
         except RequestRefused as refused:
             waiting.answered(answers.REFUSED + refused.text.encode(), 0)
             return
-        if piece is None:
-            waiting.block = replace(waiting.block, commands=((uploads.UPLOADED, self._name),), watched=())
+        if command[0] == UPLOADED:
+            waiting.block = replace(waiting.block, commands=(command,), watched=())
             waiting.size_bytes = _REQUEST_BYTES_MAX  # it has much to do, so it goes alone
             store.settle(waiting, answers.NEEDS_LOG, 0)
         else:
-            block = Block(0, 2, ((uploads.UPLOAD, self._name, b"%d" % number, piece),))
-            store.run(block, self._stored, writes=True, size_bytes=len(piece), until=waiting.until)
+            block = Block(0, 2, (command,))
+            store.run(block, self._stored, writes=True, size_bytes=len(command[-1]), until=waiting.until)
 
     def _stored(self, answer: bytes, revision: int) -> None:
         if answer == b":1\r\n":

@@ -541,7 +541,7 @@ class Database:
         stream, `x` expired, `n` new.
         """
         events = self.shared.events
-        if not events:
+        if not events or self.number < 0:  # an upload is not a key of a client
             return
         self._announce(name)
         if event_class in events or ("A" in events and event_class not in "mn"):

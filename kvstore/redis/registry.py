@@ -177,14 +177,21 @@ _FREEING = {
     "XDEL", "XREADGROUP", "XTRIM", "ZMPOP", "ZPOPMAX", "ZPOPMIN", "ZREM", "ZREMRANGEBYLEX", "ZREMRANGEBYRANK",
     "ZREMRANGEBYSCORE", "_EXPIRE", "_FLUSHALL", "_FLUSHDB", "_SWEEP", "_WRITE_AGAIN",
 }  # fmt: skip
+# The leader cannot look into an upload (`uploads.py`). So its name begins with a mark that says what its commands do.
+UPLOAD, UPLOADED = b"_UPLOAD", b"_UPLOADED"
+ADDS_NOTHING, ALSO_FREES, ONLY_ADDS = b"-", b"~", b"+"
 
 
 def frees(args: Args) -> bool:
     """Return whether a command deletes something, or leads to that. Queues are emptied with some of these."""
+    if args[0] in (UPLOAD, UPLOADED):
+        return len(args) > 1 and args[1].startswith((ADDS_NOTHING, ALSO_FREES))
     return args[0].upper().decode(errors="replace") in _FREEING
 
 
 def grows(args: Args) -> bool:
     """Return whether a command may add lasting records."""
+    if args[0] == UPLOADED:
+        return len(args) > 1 and not args[1].startswith(ADDS_NOTHING)
     command = COMMANDS.get(args[0].upper())
-    return args[0] == b"_UPLOAD" or (command is not None and command.writes and not frees(args))
+    return args[0] == UPLOAD or (command is not None and command.writes and not frees(args))

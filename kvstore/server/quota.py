@@ -12,6 +12,7 @@ quota for requests that do not only add lasting records:
 | only reads, deletes, ends a lease or keeps one alive | always |
 | grants a lease, or puts records under one: they end by themselves | until the reserve is used up |
 | deletes something, and also writes | until the reserve is used up |
+| uploads a large Redis command or transaction, unless that only adds | until the reserve is used up |
 | replaces a record, and has compared that it exists (`present` or `unchanged`) | until the reserve is used up |
 | does none of this, but writes | never |
 """

@@ -22,7 +22,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
-from kvstore.redis import answers, uploads
+from kvstore.redis import answers, registry, uploads
 from kvstore.redis.database import REDIS_ROOT, Shared, deadline_in
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.registry import SHORT_ARGS_MAX, counted
@@ -66,7 +66,7 @@ _TOO_MANY_RECORDS = (
 )
 _COMPACTED = "ERR the store has compacted its history during this long read; send it again"
 # The commands of the gateway that are about their block, and not about keys.
-_OF_BLOCKS = frozenset({model.AT, uploads.UPLOAD, uploads.UPLOADED})
+_OF_BLOCKS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
 # The work of a block without its commands, and that to read or write a record by its key.
 _BLOCK_US, _RECORD_US = 10, 3
 _OLD_RECORD_US = 4  # below `WITH_REDIS_LOAD`
@@ -196,15 +196,15 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
                 view.go_to(present)
         case (model.AT, _) if moment.writes:
             return answers.CHANGED
-        case (uploads.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
+        case (registry.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
             shared = _for_uploads(records, root, rights, moment)
-            is_added = uploads.add(shared, b"%d/%b" % (rights.number, name[:32]), int(number[:9]), piece)
+            is_added = uploads.add(shared, rights.number, name, int(number[:9]), piece)
             records.finish()
             return b":%d\r\n" % is_added
-        case (uploads.UPLOADED, name) if moment.writes:
+        case (registry.UPLOADED, name, digest) if moment.writes:
             view.budget.widen(model.BLOCK_BYTES_MAX)
             shared = _for_uploads(records, root, rights, moment)
-            whole = uploads.take(shared, b"%d/%b" % (rights.number, name[:32]), block)
+            whole = uploads.take(shared, rights.number, name, digest, block)
             return _run_block(view, records, root, whole, rights, moment)
     raise RequestRefused("ERR this command of the gateway has wrong arguments, or is in the wrong kind of request")
 
@@ -225,10 +225,12 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         _check_rights(rights, root, block, view.rules, records.work, writes=moment.writes)
     if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
         return b""
-    if moment.now_ms is None:
+    # A page of a long read brings its time. The log could not answer it anyway.
+    present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms
+    if present_ms is None:
         raise TimeNotCommitted
     time = moment.committed
-    now_ms, committed_ms, seed = moment.now_ms, time.now_ms, moment.seed or view.revision
+    now_ms, committed_ms, seed = present_ms, time.now_ms, moment.seed or view.revision
     watched = block.watched
     if watched and view.rules >= versions.WITH_REDIS_LOAD:
         watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
@@ -242,7 +244,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
             return answers.CHANGED
     shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
-    shared.lives_from_ms = max(now_ms, moment.now_ms + (time.doubt_ms if shared.is_time_sure else 0))
+    shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
     if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
         shared.count_keys = records.count_keys
     if block.database:

@@ -24,7 +24,7 @@ import msgspec
 from kvstore import work
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
-from kvstore.redis import uploads
+from kvstore.redis import registry, uploads
 from kvstore.redis.errors import RequestRefused
 from kvstore.state.access import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
@@ -103,11 +103,12 @@ def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
     (block,) = request.blocks
     if len(block.commands) <= model.COMMANDS_MAX and len(codec.encode_request(request)) <= model.REQUEST_BYTES_MAX:
         return requests
+    last: tuple[bytes, ...] = (registry.UPLOADED, b"a", b"")
     with suppress(RequestRefused):  # then the node finds no upload
-        for number, piece in enumerate(uploads.pieces_of(block)):
-            upload = model.Block(0, 2, ((uploads.UPLOAD, b"a", b"%d" % number, piece),))
-            _applying(machine, [model.RunCommands(inputs.ROOT, (upload,))], actor)()
-    return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, ((uploads.UPLOADED, b"a"),)),))]
+        for last in uploads.commands_for(block, b"a"):
+            if last[0] == registry.UPLOAD:
+                _applying(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
+    return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))]
 
 
 def _measure(path: str, given: inputs.Input, scale: float) -> Cost:

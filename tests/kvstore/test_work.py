@@ -23,7 +23,7 @@ from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import decoded, entry
-from tests.patience import PATIENCE_S
+from tests.patience import PATIENCE_S, until
 
 TOO_MUCH = answers.REFUSED + b"ERR this needs too much time"
 
@@ -234,6 +234,8 @@ def test_a_paused_read_stays_at_its_revision(kind: str, monkeypatch: pytest.Monk
 async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv:
         node = kv._connector_here.node
+        # Reads need a Redis time. The first entry after the new cluster has raised its version brings it.
+        await until(lambda: node.machine.version == versions.VERSION)
         await kv.run_commands(RunCommands(ROOT, (block("SADD s " + numbers(1000)),)), writes=True)
         for writes in (True, False):
             request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50),))

@@ -10,13 +10,16 @@ from random import Random
 import pytest
 
 from kvstore.gateway import pages
-from kvstore.protocol import model
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers, uploads
+from kvstore.redis.registry import ADDS_NOTHING
 from kvstore.state import commands
 from kvstore.state.access import NODE
 from tests.fakes.gateway import OwnGateway, RedisClient
 from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.server.test_quota import Setup
 from tests.kvstore.state.model import Call
 from tests.stores import embedded_store
 
@@ -106,11 +109,16 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
         assert not changes, read
 
 
-def _upload(node: Node, whole: Block, name: bytes = b"a") -> Block:
+def _blocks_for(whole: Block) -> list[Block]:
+    return [Block(0, 2, (command,)) for command in uploads.commands_for(whole, b"a")]
+
+
+def _upload(node: Node, whole: Block) -> Block:
     """Upload a block, and return the one that runs it."""
-    for number, piece in enumerate(uploads.pieces_of(whole)):
-        assert node.run(Block(0, 2, ((uploads.UPLOAD, name, b"%d" % number, piece),))) == [b":1\r\n"]
-    return Block(0, 2, ((uploads.UPLOADED, name),))
+    *pieces, runs = _blocks_for(whole)
+    for piece in pieces:
+        assert node.run(piece) == [b":1\r\n"]
+    return runs
 
 
 def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
@@ -136,6 +144,64 @@ def test_an_upload_has_the_rights_of_its_client() -> None:
     assert node.do(Call(RunCommands(ROOT, (runs,)), actor=NODE + 1)).answers[0].endswith(uploads.GONE.encode())
     node.do(Call(SetAccess(model.ANYBODY, False, rights, ()), actor=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]
+
+
+def test_an_upload_does_not_run_if_somebody_has_changed_its_records() -> None:
+    node = Node()
+    runs = _upload(node, block("SET a " + "x" * 5000))
+    (piece,) = filter(lambda key: b"*members/" in key, node.keys())
+    node.do(model.Put(piece, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
+    assert node.run(runs, block("DBSIZE")) == [answers.REFUSED + uploads.GONE.encode(), b":0\r\n"]
+
+
+def test_subscribers_hear_nothing_of_an_upload_that_expires() -> None:
+    node = Node()
+    node.run(block("_SET_EVENTS AKE"))
+    _upload(node, block("SET a 1"))
+    node.now_ms += 60_000
+    assert node.run(block("_EXPIRE")) == [b":1\r\n"]
+    assert node.value(ROOT + b"*messages") is None
+
+
+@pytest.mark.parametrize(
+    ("words", "in_reserve", "beyond"),
+    [
+        (["DEL a"], [True, True], [False, True]),
+        (["DEL a", "SET b 1"], [True, True], [False, False]),
+        (["SET b 1"], [False, False], [False, False]),
+    ],
+)
+def test_the_quota_judges_an_upload_by_its_commands(
+    words: list[str], in_reserve: list[bool], beyond: list[bool]
+) -> None:
+    setup = Setup(1000)
+
+    def passes(one: Block) -> bool:
+        try:
+            setup.quota.check(RunCommands(ROOT, (one,)))
+        except Refused:
+            return False
+        return True
+
+    for size_bytes, expected in ((1000, in_reserve), (2000, beyond)):
+        setup.at(size_bytes)
+        assert list(map(passes, _blocks_for(block(*words)))) == expected
+
+
+def test_an_upload_cannot_lie_to_the_quota() -> None:
+    node = Node()
+    for command, _, *rest in uploads.commands_for(block("SET b 1"), b"a"):
+        (answer,) = node.run(Block(0, 2, ((command, ADDS_NOTHING + b"a", *rest),)))
+    assert b"the mark that fits" in answer
+    assert node.look(block("DBSIZE")) == [b":0\r\n"]
+
+
+def test_a_page_needs_no_clock() -> None:
+    node = Node()
+    node.run(block("SET a 1 PX 10"), block("DEL a"))
+    request = RunCommands(ROOT, (block("_AT 1", "GET a", at_ms=node.now_ms), block("GET a")))
+    result = codec.decode_result(node.machine.run_commands(request, 0, None))
+    assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", answers.NEEDS_LOG))
 
 
 def test_a_block_writes_more_records_than_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
