@@ -21,6 +21,7 @@ from kvstore import Put, Refused, StartupError, Unavailable
 from kvstore.client.backup import back_up
 from kvstore.protocol import versions
 from kvstore.protocol.backup import (
+    FORMAT,
     BackupWriter,
     End,
     Header,
@@ -129,7 +130,7 @@ def begins(line: bytes, *header: object) -> bytes:
 
 
 def test_a_newer_format_must_be_named_by_the_line_and_the_header() -> None:
-    for number in (6, 10, 1000):
+    for number in (FORMAT + 1, 10, 1000):
         assert code_of(begins(b"kvstore backup %d\n" % number, number, "other", ["fields"])) == "backup_format_newer"
     whole = written()
     for number in (0, 1, 3, 9):
@@ -146,7 +147,7 @@ def test_any_changed_byte_of_the_first_line_is_refused() -> None:
             assert code_of(whole[:at] + bytes([byte]) + whole[at + 1 :]) == "backup_damaged", (at, byte)
 
 
-@pytest.mark.parametrize(("format", "code"), [(1, "backup_format_older"), (2, ""), (3, ""), (4, "")])
+@pytest.mark.parametrize(("format", "code"), [(1, "backup_format_older"), (2, ""), (3, ""), (4, ""), (5, "")])
 def test_which_earlier_formats_can_be_read(format: int, code: str) -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
