@@ -34,6 +34,7 @@ from kvstore.protocol.model import (
     Operation,
     Range,
     RangeResult,
+    Read,
     RunCommands,
     Txn,
     TxnResult,
@@ -71,6 +72,7 @@ class TurnCalls(Protocol):
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
     async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult: ...
     async def _answer(self, call: Call, request: object = None) -> object: ...
+    def _begin_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
     def _begin_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
     def _loop_state(self) -> LoopState: ...
     def _timeout(self, timeout: float | None) -> float: ...
@@ -221,6 +223,14 @@ class Turn:
             parts.append(_first(left, TURN_KEYS_MAX))
             del left[: len(parts[-1])]
         return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
+
+    def read(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
+        """Send a read that the leader answers without asking a majority. Raises what `Client.run_commands` raises.
+
+        If the leader was replaced since the turn began, the answer may be old. So check its revisions afterwards.
+        """
+        call = self._client._begin_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
+        return cast("asyncio.Future[CommandsResult]", call.future)
 
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
         """Send a write that goes before all that wait, and end the turn. Raises what `Client.run_commands` raises."""

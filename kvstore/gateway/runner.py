@@ -11,7 +11,8 @@ If a batch is slow, the next one overtakes it in another sandbox.
 If other writers are faster, the runs go to a line that takes turns at the leader (`contention.py`, `server/turns.py`):
 
 1. The line waits for its turn. Its batch is formed afterwards, so it has all runs that came meanwhile.
-2. During the turn, other writes of these keys wait. The commit goes before them, and ends the turn.
+2. During the turn, other writes of these keys wait. So the leader answers reads without asking a majority. The commit
+   goes before the writes that wait, and ends the turn.
 3. If a run has lost before, the turn also guards each further key that the batch reads. If such a key has changed in
    between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
 4. A turn does not help against keys that expire, or that the access key may not write. So if a batch loses again and
@@ -60,6 +61,9 @@ _READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
 _LATE = not_run(
     "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
 )
+
+_Source = Snapshot | Turn | None
+"""How a task reads the store: at one revision, or in a turn that may not have begun. A `Check` reads nothing."""
 
 
 class Runner:
@@ -187,7 +191,7 @@ class Runner:
         lost_s = max([run.lost_s for run in runs if run.lost_s is not None], default=None)
         limit_s = _ALONE_S if len(parts) == 1 else _TOGETHER_S
         for _ in range(_RUNS_IN_TURN_MAX):
-            outcome = await self._carry_out(task, until, limit_s)
+            outcome = await self._carry_out(task, until, limit_s, turn)
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
@@ -205,7 +209,8 @@ class Runner:
             block = Block(0, 3, tuple(done.commands), watched, done.now_ms, task.seed)
             if done.commands:
                 answer, revision = await self._store.commit(block, turn, until)
-            elif done.requests > 1 or len(watched) > len(done.watched):  # make sure that all reads are of one moment
+            elif done.requests > 1 or len(watched) > len(done.watched) or turn.keys:
+                # Make sure that all reads are of one moment, and that they are not old.
                 answer, revision = await self._store.ask(block, writes=False, until=until)
             else:
                 answer = b""
@@ -275,7 +280,7 @@ class Runner:
         answer, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
         return answer != answers.CHANGED
 
-    async def _carry_out(self, task: Task, until: float, limit_s: float, snapshot: Snapshot | None = None) -> Outcome:
+    async def _carry_out(self, task: Task, until: float, limit_s: float, source: _Source = None) -> Outcome:
         """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its answer."""
         loop = asyncio.get_running_loop()
         try:
@@ -286,7 +291,7 @@ class Runner:
                 slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
                 try:
                     outcome = await sandbox.run(
-                        task, partial(self._answer, until=until, snapshot=snapshot), min(limit_s, left_s)
+                        task, partial(self._answer, until=until, source=source), min(limit_s, left_s)
                     )
                 finally:
                     slow.cancel()
@@ -295,12 +300,13 @@ class Runner:
         # If others have taken most of its time, it is not the fault of the script, and the client may try again.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
-    async def _answer(self, question: Question, until: float, snapshot: Snapshot | None) -> bytes:
-        if question.kind == "store" and snapshot is not None:
-            return await snapshot.ask(question.database, 3, question.commands)
+    async def _answer(self, question: Question, until: float, source: _Source) -> bytes:
+        if question.kind == "store" and isinstance(source, Snapshot):
+            return await source.ask(question.database, 3, question.commands)
         if question.kind == "store":
+            assert isinstance(source, Turn), "a check reads nothing"
             block = Block(question.database, 3, tuple(map(tuple, question.commands)))
-            return (await self._store.ask(block, writes=False, until=until))[0]
+            return await self._store.read_in(source, block, until)
         if question.kind == "name":
             return self._cursors.to_name(self._store.caller, question.args[0])
         if question.kind == "number":

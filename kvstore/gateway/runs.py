@@ -38,6 +38,9 @@ EVAL = {b"EVAL": False, b"EVAL_RO": True}
 CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
 _RUN_CODE = frozenset({*EVAL, *CALL_FUNCTIONS})
 _WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
+# These commands change at most the members of their one key, and often nothing. Then three nodes need not run them. The
+# first of a kind is always sent, so the store checks the client's rights, and removes the key if it has expired.
+_OFTEN_IDLE = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
 
@@ -167,6 +170,7 @@ class _Runner:
         self._ask = ask
         self._copy = Copy(self._ask_store, task.root)
         self._commands: list[tuple[bytes, ...]] = []
+        self._sent: set[tuple[int, bytes, bytes]] = set()  # the database, name and key of those in `_OFTEN_IDLE`
         self._selected = 0  # the database that the store will use for the next command
         self._busy_at_us = -1  # the work that was done when Lua last told that it is busy
 
@@ -208,7 +212,7 @@ class _Runner:
         """Return the records as they are in the store."""
         task, copy = self._task, self._copy
         copy.begin(may_guess=may_guess)
-        self._commands, self._selected = [], 0
+        self._commands, self._sent, self._selected = [], set(), 0
         return Shared(copy, task.root, copy.now_ms, copy.now_ms, task.seed, writes=True)
 
     def _try(self, libraries: list[Library]) -> list[bytes] | None:
@@ -281,7 +285,9 @@ class _Runner:
         writes = name in _WRITES
         if writes:
             shared.rewind_random()  # the store does not run the reads, so SPOP would take another member there
-        if name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
+        if name in _OFTEN_IDLE and len(args) > 1 and (number, name, args[1]) in self._sent:
+            reply, writes = _run_and_compare(shared, args)
+        elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
             reply = run_one(shared, args)
         else:
             reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
@@ -296,6 +302,8 @@ class _Runner:
                 self._selected = number
                 self._commands.append((b"SELECT", b"%d" % number))
             self._commands.append(tuple(args))
+            if name in _OFTEN_IDLE:
+                self._sent.add((number, name, args[1]))
         return reply
 
     def _ask_store(self, database: int, commands: list[Command]) -> list[Any]:
@@ -308,6 +316,24 @@ class _Runner:
         reader = hiredis.Reader()
         reader.feed(_unless_error(answer))
         return [reader.gets() for _ in commands]
+
+
+def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
+    """Run a command of `_OFTEN_IDLE`. Return its reply, and False if it surely has changed nothing."""
+    seed, key = shared.seed, shared.selected.find(args[1])
+    if key is None:
+        reply = run_one(shared, args)
+        has_changed = reply != 0 or type(reply) is not int  # the score 0.0 of `ZADD INCR` is no count
+    else:
+        before = key.is_changed, key.table.is_changed
+        key.is_changed = key.table.is_changed = False
+        reply = run_one(shared, args)
+        has_changed = reply != 0 or key.is_changed or key.table.is_changed
+        key.is_changed |= before[0]
+        key.table.is_changed |= before[1]
+    if not has_changed:
+        shared.seed = seed  # the store goes on with the same random numbers
+    return reply, has_changed
 
 
 def _unless_error(answer: bytes) -> bytes:

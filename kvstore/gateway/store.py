@@ -148,6 +148,12 @@ class Store:
         self._add(waiting)
         return await answered
 
+    async def read_in(self, turn: Turn, block: Block, until: float) -> bytes:
+        """Return the answer to a block that reads, like `ask`. During a turn, it comes sooner, but may be old."""
+        waiting, answered = _awaited(block, False, until)
+        (_Lane(self, writes=False, turn=turn) if turn.keys else self._reads).add(waiting)
+        return (await answered)[0]
+
     async def commit(self, block: Block, turn: Turn, until: float) -> tuple[bytes, int]:
         """Run the writes of scripts like `ask`, and end their turn. Without one, they may get `answers.DEFERRED`."""
         waiting, answered = _awaited(block, True, until)
@@ -254,7 +260,7 @@ class _Upload:
 
 
 class _Lane:
-    """Blocks that write, or blocks that read. With `defers`, no request waits for a turn. A request ends `turn`."""
+    """Blocks that write, or blocks that read. With `defers`, no request waits for a turn. A write ends `turn`."""
 
     def __init__(self, store: Store, *, writes: bool, defers: bool = False, turn: Turn | None = None) -> None:
         self._mark = (DEFERS,) if defers else ()
@@ -289,7 +295,7 @@ class _Lane:
                     late = partial(_tell_late, sent) if self._writes and any(one.on_late for one in sent) else None
                     future = store.client.run_commands(request, writes=self._writes, timeout=timeout_s, on_late=late)
                 else:
-                    future = self._turn.commit(request, timeout_s)
+                    future = (self._turn.commit if self._writes else self._turn.read)(request, timeout_s)
             except KvError as failure:
                 for one in sent:
                     store.fail(one, failure, is_alone=len(sent) == 1)

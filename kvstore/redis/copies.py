@@ -21,7 +21,7 @@ from typing import cast
 from kvstore.protocol import versions
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis import elements, scores
-from kvstore.redis.database import Database, Key, Kind, decode_record
+from kvstore.redis.database import Database, Key, Kind, Stored, decode_record
 from kvstore.redis.registry import ALL, NO_KEYS, Args, Keys, command
 from kvstore.redis.reply import Reply, ReplyTooLarge
 from kvstore.redis.table import Large, Table, members_of
@@ -30,15 +30,34 @@ from kvstore.redis.view import View
 # Nobody knows whether a script will need the members of `_ENDS`. So they may take only about a millisecond.
 _ENDS_BYTES_MAX = 128 * 1024
 _END_OVERHEAD_BYTES = 64  # of a member
+_NAME_BYTES_PER_US = 32
 
 
 @command("_RECORDS", -1, ALL)
 def records(db: Database, args: Args) -> Reply:
     found: list[Reply] = [db.now_ms]
+    view, prefix = db.shared.view, db.prefix
     for name in args:
+        if db.shared.rules >= versions.WITH_REDIS_LOAD:  # a key without a deadline is as its record says
+            record, stored = _stored(db, name)
+            if stored is None or not stored.deadline_ms:
+                found += (record, view.revision(prefix + name) if record else 0)
+                continue
         is_there = db.find(name) is not None
         found += (db.record(name) if is_there else None, db.revision(name))
     return found
+
+
+def _stored(db: Database, name: bytes) -> tuple[bytes, Stored] | tuple[None, None]:
+    """Return the record of a key and its content, even if it has expired. This is faster than `Database.find`."""
+    view = db.shared.view
+    record = view.get(db.prefix + name)
+    if record is None:
+        view.work.spend(2 + len(name) // _NAME_BYTES_PER_US)
+        return None, None
+    stored = decode_record(record)
+    view.work.spend(4 + len(name) // _NAME_BYTES_PER_US + (len(stored.body) // 4 if type(stored.body) is dict else 0))
+    return record, stored
 
 
 @command("_MEMBERS", 7)
@@ -76,13 +95,13 @@ def ends(db: Database, args: Args) -> Reply:
     """Return a list for each range: its start and its end, then the key and the value of each record in it."""
     count, noted = int(args[0]), _NotedScans(db.shared.view)
     for name in args[1:]:
-        found = db.find(name)
-        if found is None or found.kind not in (Kind.LIST, Kind.SORTED_SET) or found.table.is_small:
+        _, stored = _stored(db, name)
+        if stored is None or not isinstance(stored.body, Large) or stored.kind not in (Kind.LIST, Kind.SORTED_SET):
             continue
-        body = decode_record(db.record(name) or b"").body
-        assert isinstance(body, Large), "the table is not small"
-        key = Key(name, found.kind, Table(cast(View, noted), db.shared.root, body))
-        key.info = found.info
+        if stored.deadline_ms and db.find(name) is None:
+            continue
+        key = Key(name, stored.kind, Table(cast(View, noted), db.shared.root, stored.body))
+        key.info = stored.info
         # Queues take the lowest scores.
         for reverse in (False, True) if key.kind == Kind.LIST and key.table.count > count else (False,):
             for _ in islice(outermost(key, reverse), count):
