@@ -85,6 +85,7 @@ class Site:
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(backup_follower, "_NOTE_TIMEOUT_S", PATIENCE_S)  # these followers end before they try again
     for name in ("sync", "sync_data"):
         monkeypatch.setattr(disk, name, lambda fd: None)  # only for speed
     async with kvstore.open_embedded(tmp_path / "store", timeout_s=PATIENCE_S) as kv:
