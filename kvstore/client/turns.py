@@ -47,6 +47,7 @@ from kvstore.protocol.turns import (
     WAIT_MS_MAX,
     EndTurn,
     TakeTurn,
+    TakeTurnEarly,
     TurnRequest,
     encode_turn,
     written_keys,
@@ -209,7 +210,10 @@ class Turn:
         """The records whose writes wait."""
 
     async def take(self, keys: Iterable[bytes], wait_s: float, took_s: float) -> None:
-        """Wait for a turn to read and write the first keys, as many as fit into a request."""
+        """Wait for a turn to read and write the first keys, as many as fit into a request.
+
+        The writes before the turn may still be under way. Only `read` waits for them.
+        """
         loop = self._client._loop_state().loop
         some, until = _first(keys, TURN_KEYS_MAX), loop.time() + wait_s
         while (left_s := until - loop.time()) > 0:
@@ -250,7 +254,8 @@ class Turn:
         """Return whether the turn has begun, or None if the leader has not said so."""
         session = self._client._loop_state().sessions.id
         # Gateways that have not written yet all have the session 0.
-        part = TakeTurn(session, self._chance.getrandbits(62), reads, (), writes, ceil(wait_s * 1000), _hold_ms(took_s))
+        take = TakeTurnEarly if writes else TakeTurn
+        part = take(session, self._chance.getrandbits(62), reads, (), writes, ceil(wait_s * 1000), _hold_ms(took_s))
         self._parts.append(part)
         try:
             answer = await self._client._answer(_send(self._client, part, wait_s + _ANSWER_S))

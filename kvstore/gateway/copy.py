@@ -30,8 +30,10 @@ from kvstore.gateway.requests import Command
 from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
 from kvstore.redis import elements
 from kvstore.redis.counts import NODE
+from kvstore.redis.cuts import name_in
 from kvstore.redis.database import Kind, decode_record, key_too_long
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.stream_records import is_entry_after, last_id_in
 from kvstore.redis.table import Large, members_of
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 
@@ -93,10 +95,12 @@ _Want = bytes | _Page
 
 
 class _Owner(NamedTuple):
-    """The key that a table belongs to. `info` is that of a list, and empty for other types."""
+    """The key that a table belongs to. `info` is that of a list, and `last_id` that of a stream. Both are empty for
+    other types."""
 
     key: WatchedKey
     info: bytes
+    last_id: bytes
     has_counts: bool
     members: int
 
@@ -273,7 +277,9 @@ class _Fetched:
             if prefix in self._owners:
                 raise Changed
             info = stored.info if stored.kind == Kind.LIST else b""
-            self._owners[prefix] = _Owner(self.watched(key), info, stored.body.counts is not None, stored.body.count)
+            last_id = last_id_in(stored.info) if stored.kind == Kind.STREAM else b""
+            has_counts = stored.body.counts is not None
+            self._owners[prefix] = _Owner(self.watched(key), info, last_id, has_counts, stored.body.count)
 
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
         """Note that these are all records of `[start, end)`."""
@@ -439,9 +445,12 @@ class Copy:
             elif info := owner.info:
                 first, end = elements.bounds(info)
                 row = key[: -len(first)]
-                if row + first <= key < row + end:  # an element of a list. Its neighbours will be next
-                    size = self._page_size(key)
-                    self._wait_for([_Page(key, row + end, False, size), _Page(row + first, key, True, size)])
+                if not row + first <= key < row + end:  # a list has nothing beyond its ends
+                    return
+                size = self._page_size(key)  # the neighbours of an element will be next
+                self._wait_for([_Page(key, row + end, False, size), _Page(row + first, key, True, size)])
+            elif owner.last_id and is_entry_after(name_in(key[fetched.prefix_bytes :]), owner.last_id):
+                return
         elif key in self._expected:
             expected, self._expected = self._expected, {}
             self._wait_for((), [one for one in expected if not fetched.knows(one)])

@@ -49,6 +49,8 @@ _IDLE_S = 60.0
 # A sandbox keeps the texts of scripts, up to this size. Programs have some tens, and a large one has 50 kB.
 _TEXTS_BYTES_MAX = 8 * 1024 * 1024
 _TEXT_OVERHEAD_BYTES = 128
+# Python searches for garbage after this many new objects. It does so between two tasks, when nobody waits for it.
+_GARBAGE_MAX, _GARBAGE_IN_TASK_MAX = 700, 20_000
 _TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed. Do less at a time")
 _CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed. Do less at a time")
 
@@ -294,6 +296,7 @@ def _serve() -> None:
     scripts, hints = Scripts(), Hints()
     texts: list[bytes] = []
     gc.freeze()  # otherwise each search for garbage would pass all modules
+    gc.set_threshold(_GARBAGE_IN_TASK_MAX)
     with socket.socket(fileno=0) as gateway:
         try:
             _send(gateway, b"")
@@ -303,6 +306,8 @@ def _serve() -> None:
                 task = _with_scripts(order.task, lambda number: texts[int(number)])
                 signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
                 _send(gateway, msgpack.encode(carry_out(task, scripts, hints, partial(_ask, gateway))))
+                if gc.get_count()[0] > _GARBAGE_MAX or any(gc.get_count()[1:]):
+                    gc.collect()
         except (OSError, MemoryError):
             return  # the gateway has ended, or tells the client
 

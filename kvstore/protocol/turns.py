@@ -1,6 +1,6 @@
 """The requests with which transactions take turns after a conflict. `server/turns.py` has the rules.
 
-They travel to the leader in a `Read` frame, and never reach the log. The answer to both is a `DoneResult`. A node that
+They travel to the leader in a `Read` frame, and never reach the log. The answer to each is a `DoneResult`. A node that
 does not know them refuses them with `invalid_request`.
 """
 
@@ -42,6 +42,11 @@ class TakeTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True,
     hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
 
 
+class TakeTurnEarly(TakeTurn, frozen=True, tag=72):
+    """Like `TakeTurn`, but the answer may come before the earlier writes are applied. Local reads of Redis commands on
+    this connection wait for these writes instead. So a gateway can start its scripts meanwhile."""
+
+
 class EndTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=71):
     """End a turn, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
 
@@ -53,9 +58,9 @@ class EndTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     seq: int = 0
 
 
-TurnRequest = Union[TakeTurn, EndTurn]
+TurnRequest = Union[TakeTurn, EndTurn, TakeTurnEarly]
 
-_TAGS = (bytes([70]), bytes([71]))
+_TAGS = (bytes([70]), bytes([71]), bytes([72]))
 _decoder: msgspec.msgpack.Decoder[TurnRequest] = msgspec.msgpack.Decoder(TurnRequest)
 
 

@@ -79,6 +79,11 @@ encode_garbage = msgspec.msgpack.Encoder().encode
 decode_garbage = msgspec.msgpack.Decoder(Garbage).decode
 
 
+def name_in(tagged: bytes) -> bytes:
+    """Return the name of a member of a table that may be cut, from what follows the table's id in its record's key."""
+    return tagged[TAG_BYTES:] if tagged < FIRST else tagged
+
+
 class Cuts:
     """The parts of one table during one request. `prefix` begins the keys of its records, and `garbage_prefix` those of
     its `Garbage`. This changes `parts`."""

@@ -252,6 +252,16 @@ def reply_bytes(fields: Sequence[bytes]) -> int:
     return 64 + sum(map(len, fields)) + 16 * len(fields)
 
 
+def last_id_in(info: bytes) -> bytes:
+    """Return the highest id so far of the stream with this `info`. No entry has a higher one."""
+    return _decode_state(info).last_id if info else LOWEST
+
+
+def is_entry_after(name: bytes, entry_id: bytes) -> bool:
+    """Return whether a member of a stream is an entry with a higher id than this one."""
+    return name.startswith(ENTRIES) and name[len(ENTRIES) :] > entry_id
+
+
 def news_of(record: bytes) -> tuple[bytes, int] | None:
     """Return what differs if there is something new for clients that wait for a stream: an entry, or a group that is
     gone. `record` is that of a key. Returns None if the key is not a stream."""

@@ -467,10 +467,12 @@ class ServerNode:
                 reply(self._failure(frame.id, not_leading(self._raft)))
             return
         read = Waiting(frame.id, request, reply, connection, self.caller(connection))
-        if frame.level == codec.ReadLevel.LOCAL:
-            self._reads.local(read, frame.min_revision)
-        else:
+        if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)
+        elif type(request) is not model.RunCommands or not self._turns.delays_read(
+            connection, partial(self._reads.local, read, frame.min_revision)
+        ):
+            self._reads.local(read, frame.min_revision)
 
     def _watch(
         self,

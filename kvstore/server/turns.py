@@ -8,7 +8,8 @@ Rules
 - A turn passes an earlier one that waits for another access key, unless it has to wait for those turns as well.
   Otherwise one access key could hold up keys outside its rights, through a transaction that uses both. When the passed
   turn is free, it waits only for those that have begun.
-- The client is told when the writes that came before its turn are applied. So its reads see them.
+- The client is told when the writes that came before its turn are applied. So its reads see them. A client that
+  has sent `TakeTurnEarly` is told at once, and its reads wait for these writes.
 - During a turn, a write of a key that the turn reads waits. It waits only for the turns that had begun when it came.
   The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first, unless it also writes
   what the turn of somebody else reads.
@@ -40,7 +41,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.protocol.turns import EndTurn, TakeTurn, decode_turn, written_keys
+from kvstore.protocol.turns import EndTurn, TakeTurn, TakeTurnEarly, decode_turn, written_keys
 from kvstore.redis.touched import written_records
 from kvstore.server.admission import ended
 from kvstore.server.batcher import Batcher
@@ -60,6 +61,8 @@ HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
 GUARDS_MAX = 32
 # The leader cannot pause while it looks for the keys of Redis commands. This many take about 20 ms.
 _KEYS_MAX, _WORDS_MAX = 10_000, 50_000
+# A gateway has one read for each of its lines, of which there are 8. Further reads do not wait, so they may be too old.
+_EARLY_READS_MAX = 16
 
 _Name = tuple[int, int, int]  # the actor, its session, and the number of a turn or of a write
 
@@ -101,6 +104,7 @@ class _Turn:
         self.writes = set(filter(is_own, request.writes))
         self._sorted_writes = sorted(self.writes)
         self.is_guard = not (request.wait_ms or request.writes)
+        self.is_early = type(request) is TakeTurnEarly
         self.has_deferred = False
         self.timer = timer
         self.place = _Waiter(partial(begin, self), is_turn=True)
@@ -149,6 +153,8 @@ class Turns:
         self._turns_usage, self._held_usage = Usage(), Usage()
         self._readers: dict[bytes, dict[_Turn, None]] = {}  # the turns that have begun, by the keys that they read
         self._range_readers: dict[_Turn, None] = {}
+        # For each connection, the turn whose client was told early, and the reads that wait for the earlier writes.
+        self._early: dict[ClientConnection | None, tuple[_Turn, list[Callable[[], None]]]] = {}
         self.begun: set[_Turn] = set()
         """If this is empty, no write has to wait."""
 
@@ -240,6 +246,13 @@ class Turns:
             waiter.wait_for(turn)
         return True
 
+    def delays_read(self, connection: ClientConnection | None, go: Callable[[], None]) -> bool:
+        """Return True if a local read has to wait for the writes before a turn. Then `go` is called later, once."""
+        if connection not in self._early or len(reads := self._early[connection][1]) >= _EARLY_READS_MAX:
+            return False
+        reads.append(go)
+        return True
+
     def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
         """Return the request with a note in the place of each block that would have to wait, or the request itself."""
         notes = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
@@ -290,13 +303,25 @@ class Turns:
         if turn.ranges and sum(len(other.ranges) for other in self._range_readers) + len(turn.ranges) <= GUARDS_MAX:
             self._range_readers[turn] = None
         turn.timer.stop()
+        is_early = turn.is_early and turn.connection not in self._early
+        if is_early:
+            self._early[turn.connection] = turn, []
         self._batcher.after_earlier_writes(partial(self._hand_over, turn))
+        if is_early and self._is_open(turn):
+            _tell(turn, True)
 
     def _hand_over(self, turn: _Turn) -> None:
         """Tell the client that its turn has begun. Its time counts from now: the earlier writes may have been slow."""
         if self._is_open(turn):
             turn.timer.start(turn.hold_s, self._overdue, turn)
+            self._let_read(turn)
             _tell(turn, True)
+
+    def _let_read(self, turn: _Turn) -> None:
+        """Let the reads go on that wait for the writes before this turn."""
+        if turn.connection in self._early and self._early[turn.connection][0] is turn:
+            for go in self._early.pop(turn.connection)[1]:
+                go()
 
     def _is_open(self, turn: _Turn) -> bool:
         """Return False if the turn has ended. Any answer to a client may close its connection, and end its turns."""
@@ -314,6 +339,8 @@ class Turns:
             turn.timer.stop()
             del self._turns[turn.name]
             self._turns_usage.add(turn.share[0], -turn.share[1])
+        for turn in turns:
+            self._let_read(turn)
         free: list[_Waiter] = []
         for turn in turns:
             self.begun.discard(turn)

@@ -245,3 +245,28 @@ def test_a_script_removes_large_ranges_and_sees_what_it_writes_into_them() -> No
     assert done.replies == [b"*8\r\n:1000\r\n$-1\r\n:1\r\n:501\r\n+OK\r\n:1001\r\n$4\r\n1000\r\n:1000\r\n"]
     sandbox.commit(done)
     assert sandbox.node.look(block("ZCARD z", "LLEN l", "XLEN s")) == [b":1001\r\n:1001\r\n:1000\r\n"]
+
+
+def test_a_repeated_command_is_sent_only_if_it_changes_something() -> None:
+    sandbox = Sandbox(f"SADD s {numbers(100)}")
+    done = sandbox.done(
+        script(
+            "for _, score in ipairs({1, 1, 2, 2}) do call('ZADD', 'z', score, 'a') call('SREM', 'none', 'a') end "
+            "call('ZADD', 'z', 'INCR', -2, 'a') call('DEL', 'z') call('ZADD', 'z', 'INCR', 0, 'a') "
+            "return call('SPOP', 's')"
+        )
+    )
+    assert [b" ".join(command) for command in done.commands] == [
+        b"ZADD z 1 a", b"SREM none a", b"ZADD z 2 a", b"ZADD z INCR -2 a", b"DEL z", b"ZADD z INCR 0 a", b"SPOP s",
+    ]  # fmt: skip
+    assert sandbox.commit(done) == b""
+    popped = done.replies[0].split()[1].decode()
+    assert sandbox.look(block(f"SISMEMBER s {popped}")) == [b":0\r\n"]
+
+
+@pytest.mark.usefixtures("tiny_tables")
+def test_a_push_and_a_new_entry_of_a_stream_need_no_second_request() -> None:
+    sandbox = Sandbox("RPUSH l 1 2 3", *[f"XADD x {number} a b" for number in (1, 2, 3)])
+    text = "return {call('LPUSH', 'l', 0), call('RPUSH', 'l', 4), call('XADD', 'x', 4, 'a', 'b'), call('XLEN', 'x')}"
+    assert sandbox.done(script(text, "l", "x")).replies == [b"*4\r\n:4\r\n:5\r\n$3\r\n4-0\r\n:4\r\n"]
+    assert sandbox.requests == 1

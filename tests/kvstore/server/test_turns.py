@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from random import Random
 
 import pytest
 
 from kvstore import Add, Client, Conflict, Delete, Transaction
-from kvstore.client.turns import HOLD_S_MIN, _send
+from kvstore.client.turns import HOLD_S_MIN, Turn, _send
+from kvstore.protocol.model import Block, RunCommands
 from kvstore.protocol.turns import EndTurn, TakeTurn
 from tests.kvstore.server.test_relay import NAMES, SECRET, Cluster, running
 
@@ -193,3 +195,22 @@ def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluste
         await asyncio.gather(with_eve, *hoarded)
 
     cluster.do(use())
+
+
+def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_turn(cluster: Cluster) -> None:
+    def request(*command: bytes) -> RunCommands:
+        return RunCommands(b"redis/", (Block(0, 2, (command,)),))
+
+    async def use(kv: Client) -> None:
+        await kv.run_commands(request(b"SET", b"n", b"0"), writes=True)
+        first, second = Turn(kv, Random(1)), Turn(kv, Random(2))
+        await first.take([b"redis/0/n"], 5, 0)
+        taking = asyncio.ensure_future(second.take([b"redis/0/n"], 5, 0))
+        commit = first.commit(request(b"INCR", b"n"), 5)
+        await taking
+        assert not commit.done()
+        assert (await second.read(request(b"GET", b"n"), 5)).answers == (b"$1\r\n1\r\n",)
+        second.end()
+        await commit
+
+    cluster.do(use(cluster.client(*NAMES)))
