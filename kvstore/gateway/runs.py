@@ -323,7 +323,7 @@ def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
     seed, key = shared.seed, shared.selected.find(args[1])
     if key is None:
         reply = run_one(shared, args)
-        has_changed = reply != 0 or type(reply) is not int  # the score 0.0 of `ZADD INCR` is no count
+        has_changed = reply != 0 or type(reply) is not int  # `ZADD INCR` may return the score 0.0
     else:
         before = key.is_changed, key.table.is_changed
         key.is_changed = key.table.is_changed = False
