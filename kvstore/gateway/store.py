@@ -24,7 +24,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from random import Random
 
 from msgspec import Struct
@@ -220,7 +220,7 @@ def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio
         if not answered.done():
             answered.set_result((answer, revision))
 
-    size_bytes = sum([len(argument) for command in block.commands for argument in command])
+    size_bytes = sum(map(len, chain.from_iterable(block.commands)))
     return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), answered
 
 

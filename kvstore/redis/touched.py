@@ -9,7 +9,7 @@ from msgspec import Struct
 from kvstore.protocol.model import DATABASES, Block, prefix_end
 from kvstore.protocol.versions import VERSION
 from kvstore.redis.database import MESSAGES
-from kvstore.redis.registry import COMMANDS, Args
+from kvstore.redis.registry import COMMANDS, ONE, Args
 
 
 class Touched(Struct, frozen=True):
@@ -56,7 +56,9 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
         command = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
         if command is None or not command.takes(args):
             continue
-        if command.name == "SELECT" and args[1] in _DATABASES:
+        if command.keys is ONE and command.writes and command.name not in _ELSEWHERE:  # most commands
+            yield prefix + args[1]
+        elif command.name == "SELECT" and args[1] in _DATABASES:
             prefix = root + args[1] + b"/"
         elif command.writes:
             for key in command.keys.of(args):
