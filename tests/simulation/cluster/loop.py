@@ -1,21 +1,16 @@
 """An asyncio event loop in virtual time. It can do what the coroutines of nodes and clients need.
 
 The loop has no queue: it gives every callback to a `post` function. So each process can have its own loop on one shared
-`VirtualTime`, and its callbacks end with it. Threads take turns with the loop (`threads.py`). There are no sockets,
-signals or subprocesses: the base class raises NotImplementedError.
+`VirtualTime`, and its callbacks end with it. There are no threads, sockets, signals or subprocesses: the base
+class raises NotImplementedError.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor
 from contextvars import Context
-from functools import partial
-from threading import current_thread
 from typing import Any, Protocol, TypeVar
-
-from tests.simulation.cluster.threads import TurnTaking
 
 T = TypeVar("T")
 
@@ -36,8 +31,6 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._post = post
         self._failed = failed
         self.time = now_s  # saves a call for every deadline
-        self._newest_task: asyncio.Task[Any]
-        self._threads: list[TurnTaking] = []
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
         if context is not None:  # each task has its own context variables
@@ -58,8 +51,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_task(
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
-        self._newest_task = task = asyncio.Task(coro, loop=self, name=name)
-        return task
+        return asyncio.Task(coro, loop=self, name=name)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         self._failed(context)
@@ -72,30 +64,3 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def is_closed(self) -> bool:
         return False
-
-    # --- threads ------------------------------------------------------------------------------------------------------
-
-    def run_in_executor(self, executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-        """Run a function in a thread of its own. The executor is not used, so it never starts one."""
-        ended: asyncio.Future[T] = self.create_future()
-        thread = TurnTaking(partial(func, *args), ended)
-        self._threads = [*filter(TurnTaking.is_alive, self._threads), thread]
-        thread.begin()
-        return ended
-
-    def call_soon_threadsafe(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> None:
-        """Take a question of a thread. The callback begins a task, and the thread waits until that is done."""
-
-        def begun() -> asyncio.Task[Any]:
-            callback(*args)
-            return self._newest_task
-
-        thread = current_thread()
-        if not isinstance(thread, TurnTaking):
-            raise NotImplementedError
-        thread.ask(begun)
-
-    def abandon_threads(self) -> None:
-        """End the threads that still wait for the loop."""
-        for thread in filter(TurnTaking.is_alive, self._threads):
-            thread.abandon()

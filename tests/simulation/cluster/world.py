@@ -225,7 +225,6 @@ class World:
 
     def _abandon(self, main: asyncio.Task[None]) -> None:
         """Stop everything that is still running, without messages about the abandoned tasks."""
-        self.loop.abandon_threads()
         for machine in (*self.machines.values(), *self.retired):
             machine.abandon()
         for task in asyncio.all_tasks(self.loop):
