@@ -44,10 +44,11 @@ spec:
           lifecycle:
             preStop:
               exec: {command: [sleep, "5"]}
-          # Connections may hold 1 GiB together, and so may each process for scripts. Usual ones need far less.
+          # Connections may hold 1 GiB together, and so may each of the 8 processes for scripts. Usual ones need far less.
+          # With a lower limit, the clients of one access key could get the whole pod killed.
           resources:
             requests: {cpu: 500m, memory: 512Mi}
-            limits: {memory: 4Gi}
+            limits: {memory: 10Gi}
           volumeMounts:
             - {name: certs, mountPath: /certs, readOnly: true}
       volumes:
