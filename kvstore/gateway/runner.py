@@ -163,7 +163,7 @@ class Runner:
                 runs = []
                 for run in line.take():
                     if run.until - loop.time() < LEFT_MIN_S:
-                        run.answered(_LATE, NO_REVISION)
+                        run.answered(self._store.with_cause(_LATE), NO_REVISION)
                     else:
                         runs.append(run)
                 if runs:
@@ -241,7 +241,7 @@ class Runner:
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
         """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
         if len(runs) == len(runs[0].parts) == 1:
-            runs[0].answered(reply, revision)
+            runs[0].answered(self._store.with_cause(reply), revision)
             return
         for run in runs:
             run.runs_alone = True

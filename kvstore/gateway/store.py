@@ -120,6 +120,7 @@ class Store:
         self.chance = chance
         self.counts: Counts | None = None
         """The newest counts that INFO has got."""
+        self._trouble, self._trouble_at = "", 0.0
         self._writes = _Lane(self, writes=True, defers=True)
         self._reads = _Lane(self, writes=False)
         self._key_lanes: dict[bytes, _Lane] = {}  # by the key of the record
@@ -192,6 +193,18 @@ class Store:
             waiting.answered(answers.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # it may be the fault of another block, and no block has run
             _Lane(self, writes=waiting.needs_log, defers=waiting.needs_log).add(waiting)
+
+    def note_trouble(self, trouble: str) -> None:
+        """Note what was wrong with the store during a request that has just ended."""
+        self._trouble, self._trouble_at = trouble, asyncio.get_running_loop().time()
+
+    def with_cause(self, failure: bytes) -> bytes:
+        """Return one error with its first cause. If the store was in trouble while a script waited, the scripts
+        before it have only waited for the store. Then `ERR not run` becomes `LOADING`."""
+        is_recent = self._trouble and asyncio.get_running_loop().time() - self._trouble_at < TIMEOUT_S
+        if is_recent and failure.startswith(NOT_RUN):
+            return loading(f"the command has not run: {self._trouble}")
+        return failure
 
     def _add(self, waiting: Waiting) -> None:
         if self._key_lanes and waiting.may_wait:
@@ -328,6 +341,15 @@ class _Lane:
         self._under_way -= 1
         store = self._store
         failure = None if future.cancelled() else future.exception()
+        if is_hurried and isinstance(failure, KvError) and failure.code == "timeout":
+            failure = GatewayBusy(_USED_UP)
+        took_s = asyncio.get_running_loop().time() - sent_at
+        if failure is not None and not isinstance(failure, (Refused, GatewayBusy)):
+            trouble = str(failure)
+        else:
+            trouble = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
+        if trouble and (self._mark or not self._writes):  # the other lanes may have waited for the turn of a script
+            store.note_trouble(trouble)
         if failure is None and not future.cancelled():
             result = future.result()
             for place, (one, answer) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
@@ -335,14 +357,10 @@ class _Lane:
                 store.settle(one, answer, max(0, result.revision - later))
         else:
             assert isinstance(failure, KvError), f"a call ends with an answer or a KvError, not with {failure!r}"
-            if is_hurried and failure.code == "timeout":
-                failure = GatewayBusy(_USED_UP)
             for one in sent:
                 store.fail(one, failure, is_alone=len(sent) == 1)
         if self._waiting and not self._is_due:
-            took_s = asyncio.get_running_loop().time() - sent_at
-            slow = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
-            self._send(slow if failure is None or isinstance(failure, (Refused, GatewayBusy)) else str(failure))
+            self._send(trouble)
 
 
 def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:

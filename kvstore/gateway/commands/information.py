@@ -9,7 +9,7 @@ from kvstore.gateway.connection import HANDLERS, Connection, handler
 from kvstore.gateway.matching import check_patterns, fitting
 from kvstore.gateway.requests import Command
 from kvstore.gateway.statistics import Calls
-from kvstore.gateway.store import NO_REVISION, Counts
+from kvstore.gateway.store import NO_REVISION, NOAUTH, Counts
 from kvstore.protocol.model import Block
 from kvstore.redis import answers
 from kvstore.redis.database import STRING_BYTES_MAX
@@ -47,7 +47,7 @@ async def read_counts(connection: Connection) -> None:
         reader.feed(answer)
         size_bytes, databases = reader.gets()
         store.counts = Counts(size_bytes, databases, connection.backend.now())
-    elif revision != NO_REVISION:  # the access key has no right to Redis keys, or the node is of an older version
+    elif revision != NO_REVISION or answer.startswith(NOAUTH):  # no right to Redis keys, or a node of an older version
         store.counts = None
 
 

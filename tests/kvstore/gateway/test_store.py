@@ -231,6 +231,20 @@ async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
             assert len(gateway.connections.by_id) == (first == b"INCR"), "after LOADING, no further piece may run"
 
 
+async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_scripts() -> None:
+    """Libraries repeat a command after `LOADING`, but not after `ERR not run`."""
+    client = SilentClient()
+    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    script = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
+    with mock.patch("kvstore.gateway.runner.LEFT_MIN_S", 60):  # as if each script had waited for all its time
+        with gateway.connected() as redis:
+            assert str((await redis.run(script))[0]).startswith("ERR not run"), "the store is healthy"
+        with gateway.connected() as other:
+            await asyncio.gather(other.run((b"GET", b"n")), answer_next(client, b""))
+        with gateway.connected() as redis:
+            assert str((await redis.run(script))[0]).startswith("LOADING the command has not run: no leader")
+
+
 async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() -> None:
     client = SilentClient()
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
