@@ -32,7 +32,7 @@ from kvstore.redis import elements
 from kvstore.redis.counts import NODE
 from kvstore.redis.cuts import name_in
 from kvstore.redis.database import Kind, decode_record, key_too_long
-from kvstore.redis.errors import RequestRefused
+from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.stream_records import is_entry_after, last_id_in
 from kvstore.redis.table import Large, members_of
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work
@@ -275,6 +275,10 @@ class _Fetched:
             prefix = self.members + stored.body.id
             # The key was renamed. The members that came under its old name may be old, and that name is not watched.
             if prefix in self._owners:
+                old = self._owners[prefix].key
+                (found,) = self._request(old.database, [[b"_RECORDS", old.key]])
+                if found[2] == old.revision:  # two keys have one table, so each further run would end here
+                    raise RequestRefused(DAMAGED)
                 raise Changed
             info = stored.info if stored.kind == Kind.LIST else b""
             last_id = last_id_in(stored.info) if stored.kind == Kind.STREAM else b""

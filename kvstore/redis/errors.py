@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+DAMAGED = (
+    "ERR the records of a key are damaged, and nothing was changed: a program has written them without Redis "
+    "commands. Delete them with `kvstore del`"
+)
+
 
 class CommandError(Exception):
     """A command was refused, and changed nothing. The text begins with Redis's code, for example `WRONGTYPE`."""

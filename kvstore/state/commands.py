@@ -24,7 +24,7 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
 from kvstore.redis import answers, registry, uploads
 from kvstore.redis.database import REDIS_ROOT, Shared, deadline_in
-from kvstore.redis.errors import RequestRefused
+from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.registry import SHORT_ARGS_MAX, counted
 from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
@@ -48,10 +48,7 @@ _LOOKED_AT_MAX = 20_000
 _REPLY_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 1024
 # When the blocks of an entry have written this much, further ones are sent back.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
-_DAMAGED = answers.REFUSED + (
-    b"ERR the records of a key are damaged, and nothing was changed: a program has written them without Redis "
-    b"commands. Delete them with `kvstore del`"
-)
+_DAMAGED = answers.REFUSED + DAMAGED.encode()
 _TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
 _OVER_WORK_LIMIT = (
     answers.REFUSED
