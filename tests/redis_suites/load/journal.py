@@ -1,4 +1,4 @@
-"""What has happened to the jobs of a run. The proof is in a file, so it does not depend on the store.
+"""The journal of the jobs of a run. The proof is in a file, so it does not depend on the store.
 
 Workers and producers append these lines:
 
