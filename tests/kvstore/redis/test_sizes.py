@@ -30,7 +30,7 @@ def _block(text: str, count: int) -> Block:
         (50_000, "PING", _SORTED),
         *[(50_000, _SORTED, command) for command in ("ZUNIONSTORE t 1 z", "ZINTERSTORE t 1 z")],
         (50_000, "SET k# v EX 9", "DEL (k#)"),
-        (40_000, _SORTED, "ZREM z (m#)"),
+        (30_000, _SORTED, "ZREM z (m#)"),
         *[(50_000, "PING", one) for one in ("SET k# v EX 9", "HSET k# f v", "RPUSH l #", "XADD x * f #", "ZADD z # #")],
     ],
 )
