@@ -38,6 +38,8 @@ _POSTAL_CODE: Final = re.compile(r"[A-Za-z0-9 -]*")
 _HYPHENS: Final = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2014\u2015\u2212\u30fc", "-"))
 # These countries have few regions, and their names do not change. Elsewhere people spell them in too many ways.
 _REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
+# Here a postal code tells the region. In Australia, too many codes reach across a border.
+_CODES_BY_REGION: Final = frozenset({"US", "CA"})
 
 
 class PostalAddress(Struct, frozen=True):
@@ -106,20 +108,27 @@ def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
             raise field_problem(f"{pointer}/postal_code", "invalid_postal_code", detail)
     if rules.needs_region and not given.region.strip():
         raise unusable_value(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
-    if rules.regions and given.region.strip().casefold() not in rules.regions:
+    region = given.region.strip().casefold()
+    if rules.regions and region not in rules.regions:
         detail = f"This is not a state or province of {country}: give its name or its short form"
         raise unusable_value(f"{pointer}/region", "invalid_region", detail)
+    # A code that no region claims may be newer than the library. It must not turn a customer away.
+    own = rules.regions.get(region)
+    if own and not own.match(code) and any(other and other.match(code) for other in rules.regions.values()):
+        detail = "This postal code belongs to another state or province: check both"
+        raise unusable_value(f"{pointer}/postal_code", "other_region", detail)
     return msgspec.structs.replace(given, postal_code=code, phone=phone)
 
 
 class _Rules(NamedTuple):
-    """The rules of one country. `form` is that of its postal codes. If `regions` is empty, any region is taken."""
+    """The rules of one country. `form` is that of its postal codes. If `regions` is empty, any region is taken.
+    Otherwise it has each name of a region, with the beginning of its postal codes, or None if any code is taken."""
 
     needs_code: bool
     form: re.Pattern[str] | None
     example: str
     needs_region: bool
-    regions: frozenset[str]
+    regions: dict[str, re.Pattern[str] | None]
 
 
 @cache  # the library reads a file for each call. There are some 250 countries
@@ -127,7 +136,7 @@ def _rules_of(country: str) -> _Rules:
     try:
         rules = i18naddress.get_validation_rules({"country_code": country})
     except ValueError:  # the library does not know the country
-        return _Rules(False, None, "", False, frozenset())
+        return _Rules(False, None, "", False, {})
     forms = [re.compile(one.pattern, re.ASCII | re.IGNORECASE) for one in rules.postal_code_matchers]
     regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
     return _Rules(
@@ -135,8 +144,18 @@ def _rules_of(country: str) -> _Rules:
         next(iter(forms), None),
         next(iter(rules.postal_code_examples), ""),
         "country_area" in rules.required_fields,
-        frozenset(name.casefold() for names in regions for name in names),
+        {name.casefold(): _codes_of(country, names[0]) for names in regions for name in names},
     )
+
+
+def _codes_of(country: str, region: str) -> re.Pattern[str] | None:
+    beginnings = _data_of(country)[f"{country}/{region}"].get("zip") if country in _CODES_BY_REGION else None
+    return re.compile(beginnings, re.ASCII | re.IGNORECASE) if beginnings else None
+
+
+@cache
+def _data_of(country: str) -> dict[str, dict[str, str]]:
+    return dict(i18naddress.load_validation_data(country.lower()))
 
 
 def _postal_code(text: str, pointer: str) -> str:

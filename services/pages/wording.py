@@ -261,6 +261,7 @@ _FIELD_ERRORS: Final = {
     "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
     "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
     "invalid_postal_code": N_("This is not a postal code of this country."),
+    "other_region": N_("This postal code belongs to another state or province. Check both."),
     "invalid_region": N_("This is not a region of this country."),
     "invalid_category": N_("Use small letters from a to z, digits and hyphens."),
 }

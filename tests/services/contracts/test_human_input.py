@@ -164,6 +164,7 @@ def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: st
         ({"country": "DE", "postal_code": "WC2A 2JR"}, "/postal_code", "invalid_postal_code"),
         ({"country": "US", "region": " "}, "/region", "missing"),
         ({"country": "US", "region": "Ontario"}, "/region", "invalid_region"),
+        ({"country": "US", "region": "California"}, "/postal_code", "other_region"),
     ],
 )
 def test_an_address_must_follow_the_rules_of_its_country(fields: dict[str, str], pointer: str, code: str) -> None:
