@@ -54,8 +54,10 @@ Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
+_PARTS_MAX: Final = 1000  # of a form with files. The editor has 20 variants of 22 fields, and 250 pictures
+_TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
-_UPLOADS_MAX: Final = 8  # at once; together they hold 64 MiB
+_UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page
 _TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
 
 log = structlog.get_logger("services.pages")
@@ -71,7 +73,8 @@ class Who(Enum):
 
 
 class Page(Struct, frozen=True):
-    """One declaration. If `is_file` is true, the answer is for caches, and never changes the cookie."""
+    """One declaration. If `is_file` is true, the answer is for caches, and never changes the cookie.
+    `upload_bytes_max` is for all files of a form together."""
 
     path: str
     show: Show
@@ -79,6 +82,7 @@ class Page(Struct, frozen=True):
     actions: Mapping[str, Action] = {}
     changes: Callable[[Visit], AsyncGenerator[None, None]] | None = None
     is_file: bool = False
+    upload_bytes_max: int = PICTURE_BYTES_MAX
 
 
 def redirect(address: str) -> web.Response:
@@ -152,7 +156,7 @@ class Router:
         if self._limit is not None:
             self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
         if request.method == "POST":
-            await self._read_form(visit)
+            await self._read_form(page, visit)
 
     async def _answer(self, page: Page, visit: Visit) -> web.Response:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
@@ -174,13 +178,13 @@ class Router:
             await visit.renew()  # the token or the session has ended, or the signing key was dropped
         return await _run(page, visit)
 
-    async def _read_form(self, visit: Visit) -> None:
+    async def _read_form(self, page: Page, visit: Visit) -> None:
         request = visit.request
         if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
             raise Refusal("foreign_form", 403)
         try:
             if visit.is_staff and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
-                await self._read_upload(visit)
+                await self._read_upload(visit, page.upload_bytes_max)
             else:
                 text = (await read_body(request)).decode(errors="replace")
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
@@ -191,22 +195,31 @@ class Router:
             visit.form = {}
             raise Refusal("foreign_form", 403)
 
-    async def _read_upload(self, visit: Visit) -> None:
-        """Read a form with a file. Of a file that is too large, only the first bytes beyond the limit are read."""
+    async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
+        """Read a form with files. If they have more than `bytes_max` together, drop them, and still read the other
+        fields. So the form can be shown again with all that was typed."""
         if self._uploads >= _UPLOADS_MAX:
             raise Refusal("overloaded", 503)
         self._uploads += 1
+        texts_left = _TEXTS_BYTES_MAX
         try:
             async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
                 parts = await visit.request.multipart()
-                for _ in range(_FIELDS_MAX):
+                for _ in range(_PARTS_MAX):
                     part = await parts.next()
                     if not isinstance(part, BodyPartReader):
                         return
-                    if part.filename is not None:  # the file is the last field of its form
-                        visit.upload = await _read_part(part, PICTURE_BYTES_MAX)
-                        return
-                    visit.form[part.name or ""] = (await _read_part(part, BODY_BYTES_MAX)).decode(errors="replace")
+                    content = await _read_part(part, texts_left if part.filename is None else bytes_max)
+                    if part.filename is None:
+                        texts_left -= len(content)
+                        visit.form[part.name or ""] = content.decode(errors="replace")
+                    elif (bytes_max := bytes_max - len(content)) < 0:
+                        visit.uploads, visit.has_too_large_files = [], True
+                    elif content:  # a field in which no file was chosen is sent as an empty file
+                        visit.uploads.append(content)
+                    if texts_left < 0:
+                        break
+                raise Refusal("body_too_large", 413)
         finally:
             self._uploads -= 1
 
@@ -253,6 +266,8 @@ async def _run(page: Page, visit: Visit) -> web.Response:
         if action is None:
             raise Refusal("malformed_request", 400)
         try:
+            if visit.has_too_large_files:
+                raise Refusal("body_too_large", 413)
             done = await action(visit)
         except Refusal as refusal:
             if refusal.code in _TOKEN_REFUSED or _can_repeat(visit, refusal):
@@ -271,7 +286,7 @@ async def _run(page: Page, visit: Visit) -> web.Response:
 def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
     """Return whether the visitor is offered to send the same form again, with the same idempotency key. A password or a
     file is never written into a page."""
-    has_secret = bool(visit.upload) or any("password" in name for name in visit.form)
+    has_secret = bool(visit.uploads) or any("password" in name for name in visit.form)
     return refusal.is_passing and bool(visit.form) and not has_secret
 
 

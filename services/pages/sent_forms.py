@@ -79,4 +79,4 @@ class SentForms:
 def _name_of(visit: Visit) -> bytes:
     """Return a hash of the form. The form has the visitor's token, so nobody else can send the same one."""
     path = visit.request.raw_path.encode(errors="replace")
-    return hashlib.sha256(msgspec.msgpack.encode([path, visit.form, visit.upload])).digest()
+    return hashlib.sha256(msgspec.msgpack.encode([path, visit.form, visit.uploads])).digest()

@@ -78,7 +78,8 @@ class Visit:
         self.memory = memory
         self.reader = Reader(request.headers.get("Accept-Language", ""), memory.language, site.zone)
         self.form: dict[str, str] = {}
-        self.upload = b""
+        self.uploads: list[bytes] = []
+        self.has_too_large_files = False
         self.refusal: Refusal | None = None
         self.away: set[ServiceName] = set()
         """The services without whose answers the page is made. It says so at its top."""

@@ -6,7 +6,7 @@ import asyncio
 import re
 from typing import Final
 
-from services.contracts.catalogue import PICTURE_BYTES_MAX, AdjustmentBody, ProductBody
+from services.contracts.catalogue import AdjustmentBody, ProductBody
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.backend import Refusal, wrong_field
 from services.pages.rendering import View
@@ -98,10 +98,10 @@ async def adjust_stock(visit: Visit) -> None:
 
 
 async def upload_picture(visit: Visit) -> None:
-    if not 0 < len(visit.upload) <= PICTURE_BYTES_MAX:
-        raise Refusal("body_too_large", 413) if visit.upload else Refusal("invalid_picture")
+    if not visit.uploads:
+        raise Refusal("invalid_picture")
     headers = {"Content-Type": "application/octet-stream"}
-    await visit.orders.send("PUT", _path(visit, "/picture"), visit.upload, headers=headers)
+    await visit.orders.send("PUT", _path(visit, "/picture"), visit.uploads[0], headers=headers)
     visit.say(N_("The picture is saved."))
 
 
