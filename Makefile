@@ -8,11 +8,12 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices stripe mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run shop check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices stripe mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "Every day"
 	@echo "  make run              start three store nodes, the services and the pages; show a demo; then open http://127.0.0.1:8000"
+	@echo "  make shop             start an empty shop of your own in ./my-shop. The first time: make shop EMAIL=you@example.com"
 	@echo "  make check            lint, types, and the tests nearest to your change: an answer in under a minute"
 	@echo "  make test             lint, types and all tests"
 	@echo "  make docs             a website of all pages, with search and a reference of the Python API, in build/site"
@@ -87,6 +88,9 @@ comma := ,
 # `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
 run: $(VENV)/installed-to-run
 	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m services.tools.demo --stores $(or $(STORES),1)
+
+shop: $(VENV)/installed-to-run
+	@exec $(BIN)/python -m services.tools.own_shop --email "$$EMAIL"
 
 lint: $(VENV)/installed-to-test
 	@echo "ruff check"

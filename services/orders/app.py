@@ -16,6 +16,7 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.events import ORDER_TYPES
+from services.contracts.shop import KnownShop
 from services.orders.api import OrderEndpoints
 from services.orders.catalogue.api import CategoryApi, PictureApi, ProductApi, StockApi
 from services.orders.catalogue.catalogue import Catalogue
@@ -41,6 +42,8 @@ from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.results import PaymentResults
 from services.orders.prices.api import PriceApi
 from services.orders.prices.pricing import Pricing
+from services.orders.shop.api import ShopApi
+from services.orders.shop.records import read_shop
 from services.orders.staff.api import NoteEndpoints
 from services.orders.staff.notes import OrderNotes
 from services.orders.user_events import UserEventEndpoints
@@ -122,6 +125,8 @@ def create_app(
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
+    known = KnownShop(partial(read_shop, store))
+    api.add(ShopApi(store, known, methods, settings.mailer, settings.templates), tag="The shop")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
@@ -135,6 +140,7 @@ def create_app(
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
     if settings.mailer is not None:
-        app.cleanup_ctx.append(beside(OrderMails(store, settings.mailer, settings.templates).worker.keep_running))
+        mails = OrderMails(store, settings.mailer, settings.templates, known)
+        app.cleanup_ctx.append(beside(mails.worker.keep_running))
     app.on_shutdown.append(results.close)
     return app

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+from functools import partial
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import aiohttp
 from aiohttp import web
 
 import kvstore
+from services.contracts.shop import FRESH_S, KnownShop
 from services.pages import documents
 from services.pages.cookie import HEADER_BYTES_MAX
 from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, products, second_factor, sign_in, terms
-from services.pages.staff import audit, customers, overview, prices
+from services.pages.staff import audit, customers, overview, prices, setup
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import products as staff_products
 from services.pages.visit import Backends, Site
+from services.shared.customer_keys import beside
 from services.shared.private_files import renewed_secret
 from services.shared.web import tracing
 from services.shared.web.app import plain_app
@@ -29,6 +32,7 @@ from services.shared.web.logs import AccessLog
 from services.shared.web.serve import CannotServe, check_service_url
 
 _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
+_ASK_AGAIN_S = 1.0  # the pages may start before the order service, and should soon show the shop's name
 _PARTS = (
     products,
     cart,
@@ -39,6 +43,7 @@ _PARTS = (
     account,
     second_factor,
     overview,
+    setup,
     staff_orders,
     staff_products,
     prices,
@@ -51,13 +56,11 @@ _PARTS = (
 def checked_site(
     users_url: str,
     orders_url: str,
-    name: str,
     public_url: str,
     time_zone: str,
     console_url: str,
     *,
     is_demo: bool,
-    texts: Path | None = None,
 ) -> Site:
     """Return the settings for these options. Raises `CannotServe`, and `kvstore.StartupError` if the file with the
     secret cannot be used."""
@@ -72,12 +75,10 @@ def checked_site(
         users_url=users_url.rstrip("/"),
         orders_url=orders_url.rstrip("/"),
         secret=renewed_secret("PAGES_SECRET", _checked_secret),
-        name=name,
         public_url=public_url.rstrip("/"),
         zone=zone,
         console_url=console_url,
         is_demo=is_demo,
-        texts=terms.read_texts(texts) if texts is not None else {},
     )
 
 
@@ -118,4 +119,11 @@ def create_app(
             await controls.close()
 
     app.cleanup_ctx.append(running)
+    app.cleanup_ctx.append(beside(partial(_keep_fresh, backends.known_shop)))
     return app
+
+
+async def _keep_fresh(known: KnownShop) -> None:
+    """Read the shop's name and logo regularly, until the task is cancelled. So no page waits for them."""
+    while True:
+        await asyncio.sleep(FRESH_S if await known.refresh() else _ASK_AGAIN_S)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
@@ -18,13 +17,8 @@ from services.shared.web.serve import check_service_url, is_loopback
 @serving_options(8000)
 @click.option("--users-url", default=USERS_URL, show_default=True, help="Address of the user service.")
 @click.option("--orders-url", default=ORDERS_URL, show_default=True, help="Address of the order service.")
-@click.option("--name", default="kvstore shop", show_default=True, help="The name of the shop, on each page.")
 @click.option("--public-url", default="", help="The address that browsers use, if a proxy stands in between.")
 @click.option("--time-zone", default="", show_default="that of this machine", help="For example Europe/Berlin.")
-@click.option(
-    "--texts", type=click.Path(path_type=Path), metavar="DIRECTORY",
-    help="Has terms.txt and returns.txt, and perhaps translations such as terms.zh.txt. Default: examples.",
-)  # fmt: skip
 @click.option("--console-url", default="", help="The address of `kvstore console`. Staff get a link to it.")
 @click.option(
     "--demo", "demo_dir", default="", metavar="DIRECTORY",
@@ -33,10 +27,8 @@ from services.shared.web.serve import check_service_url, is_loopback
 def main(
     users_url: str,
     orders_url: str,
-    name: str,
     public_url: str,
     time_zone: str,
-    texts: Path | None,
     console_url: str,
     demo_dir: str,
     **options: Any,
@@ -59,9 +51,7 @@ def main(
 
     check_service_url("--users-url", users_url, options["insecure"])
     check_service_url("--orders-url", orders_url, options["insecure"])
-    site = checked_site(
-        users_url, orders_url, name, public_url, time_zone, console_url, is_demo=bool(demo_dir), texts=texts
-    )
+    site = checked_site(users_url, orders_url, public_url, time_zone, console_url, is_demo=bool(demo_dir))
     if demo_dir and (not is_loopback(options["host"]) or options["workers"] > 1):
         raise click.UsageError("--demo lets anybody kill nodes. It needs --host 127.0.0.1, and only one worker")
     controls = partial(DemoControls, data_dir=demo_dir, users_url=site.users_url, orders_url=site.orders_url)

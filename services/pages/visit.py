@@ -9,11 +9,13 @@ import time
 import unicodedata
 from collections.abc import Awaitable
 from datetime import tzinfo
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from aiohttp import web
 from msgspec import Struct
 
+from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
 from services.pages.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
 from services.pages.cookie import Memory, SignedIn
@@ -46,18 +48,15 @@ class Site(Struct, frozen=True, kw_only=True):
     - `zone`: the shop's time zone, or None for that of this machine.
     - `console_url`: the address of `kvstore console`, or empty. Staff get a link to it.
     - `is_demo`: there is the page `/demo`, and anybody may use its buttons.
-    - `texts`: the shop's own terms and returns policy (`shop/terms.py`).
     """
 
     users_url: str
     orders_url: str
     secret: Renewed[str]
-    name: str = "kvstore shop"
     public_url: str = ""
     zone: tzinfo | None = None
     console_url: str = ""
     is_demo: bool = False
-    texts: dict[str, str] = {}
 
 
 class Backends:
@@ -67,6 +66,7 @@ class Backends:
         self.users = Backend("users", site.users_url)
         self.orders = Backend("orders", site.orders_url)
         self.renewals = Renewals()
+        self.known_shop = KnownShop(partial(ask_for_shop, site.orders_url))
 
 
 class Visit:
@@ -83,6 +83,7 @@ class Visit:
         self.refusal: Refusal | None = None
         self.away: set[ServiceName] = set()
         """The services without whose answers the page is made. It says so at its top."""
+        self.known_shop = backends.known_shop
         self._renewals = backends.renewals
         self.is_stream = False
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
@@ -93,6 +94,11 @@ class Visit:
         self.orders = Service(backends.orders, self._headers_for_orders)
         self.services = (self.orders, self.users)
         self.set_user(memory.user)
+
+    @property
+    def shop(self) -> ShopBody:
+        """The shop's name and logo."""
+        return self.known_shop.shop
 
     # --- the visitor --------------------------------------------------------------------------------------------------
 

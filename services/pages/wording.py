@@ -268,6 +268,14 @@ _FIELD_ERRORS: Final = {
 # These refusals are about one field, though they do not name it.
 _FIELD_OF: Final = {"email_taken": "email", "sku_taken": "sku"}
 
+# For each legal page: its title, and what its writer should put into it.
+LEGAL_TEXTS: Final = {
+    "terms": (N_("Terms of sale"), N_("Say when a sale is binding, how customers pay, and when you deliver.")),
+    "returns": (N_("Returns policy"), N_("Say how long customers can return goods, and who pays the postage.")),
+    "privacy": (N_("Privacy policy"), N_("Say which data you keep, why and how long, and who else gets it.")),
+    "imprint": (N_("Legal notice"), N_("Say who runs the shop: name, address, email, phone and register number.")),
+}
+
 
 def refusal_text(refusal: Refusal) -> str:
     """Return the message for a refusal."""

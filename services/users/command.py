@@ -121,6 +121,7 @@ def main(
     settings = Settings(
         mailer=mailer,
         templates=templates,
+        orders_url=orders_url,
         demands_second_factor=second_factor,
         retention=retention,
         erased_list=erased_list,

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import structlog
@@ -34,6 +35,7 @@ import structlog
 import kvstore
 from kvstore import Job, JobRun
 from services.contracts.emails import email_or_none
+from services.contracts.shop import KnownShop, ask_for_shop
 from services.shared.mail.mailers import Mail, Mailer, NotSent, job_failure
 from services.shared.mail.writing import Templates
 from services.shared.problems import Problem
@@ -124,7 +126,10 @@ class Mailing:
         templates: Templates,
         throttle: Throttle,
         clock_ms: Callable[[], int],
+        orders_url: str = "",
     ) -> None:
+        """The order service at `orders_url` knows the shop's name and logo. Mails also leave while it is away."""
+        self._known = KnownShop(partial(ask_for_shop, orders_url))
         self._store = store
         self._mailer = mailer
         self._templates = templates
@@ -186,12 +191,12 @@ class Mailing:
         is_limited = purpose == RESET and "+" in address and not user.is_email_verified and job.attempt == 0
         if is_limited and not await self._has_room(MAIL_ACCOUNT, address, RESET, job.subject):
             return None
-        values = {}
+        values = (await self._known.recent()).in_mails(self._templates.shop_url)
         if purpose in _PAGES:
             token = await self._draw(purpose, user, to, job.arguments["secured"])
             if not token:
                 return None
-            values = {"link": f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"}
+            values["link"] = f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"
         return self._templates.write(job.subject, purpose, address, user.language, values, token)
 
     async def _draw(self, purpose: str, user: User, to: str, secured: int) -> str:

@@ -57,6 +57,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     demands_second_factor: bool = True  # of staff and admins
     mailer: Mailer = FileMailer(MAIL_DIRECTORY)
     templates: Templates = Templates()
+    orders_url: str = ""  # for the shop's name and logo in mails
     retention: Retention = Retention()
     allowance: Allowance | None = None
     erased_list: Path | None = None
@@ -94,7 +95,7 @@ class UserService:
         self.postal = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
-        mailing = Mailing(store, settings.mailer, settings.templates, throttle, clock_ms)
+        mailing = Mailing(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
         handlers = {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)
 

@@ -60,12 +60,17 @@ def picture_of_upload(upload: bytes) -> Picture:
 
     The picture is upright, and has the colours of sRGB. Transparent parts become white. Of an animation, it is the
     first frame."""
+    return picture_of(image_of_upload(upload))
+
+
+def image_of_upload(upload: bytes) -> Image.Image:
+    """Return the pixels from which `picture_of_upload` makes its files. Raises `Problem` `invalid_picture`."""
     decoder = _decoder_for(upload)
     try:
         with decoder(io.BytesIO(upload)) as image:  # this reads only the header
             if image.width * image.height > PIXELS_MAX or max(image.size) > SIDE_PIXELS_MAX:
                 raise _too_many_pixels()
-            plain = _plain(image)
+            return _plain(image)
     except Problem:
         raise
     except Image.DecompressionBombError:
@@ -73,7 +78,6 @@ def picture_of_upload(upload: bytes) -> Picture:
     except Exception as error:  # Pillow has no common class for the errors of damaged files
         detail = f"The {decoder.format} file is damaged or incomplete. Save it again, and send the new file"
         raise Problem("invalid_picture", detail) from error
-    return picture_of(plain)
 
 
 def picture_of(image: Image.Image) -> Picture:

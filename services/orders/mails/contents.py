@@ -17,6 +17,7 @@ from services.orders.order.draft import FullOrder
 from services.orders.order.mail_jobs import OrderMail
 
 LINKS: Final = "order-links"  # the mail with the links to several orders
+TEST_MAIL: Final = "test"
 
 # By the first word of the carrier's name, in small letters.
 _TRACKING: Final = {
@@ -48,6 +49,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderMail.SHIPPED: {**_OF_ORDER, **_PARCEL, "tracking_link": "https://carrier.example/1"},
     OrderMail.REFUNDED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
     OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
+    TEST_MAIL: {},
     LINKS: {"orders": [{"number": "1234", "link": "https://shop.example/"}]},
 }
 

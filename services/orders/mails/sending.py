@@ -16,7 +16,7 @@ neither flood a mailbox, nor keep a link from its owner. Mails about paid orders
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
@@ -24,6 +24,7 @@ import kvstore
 from kvstore import JobRun
 from services.contracts.emails import inbox_of
 from services.contracts.orders import is_guest
+from services.contracts.shop import KnownShop
 from services.orders.mails.contents import LINKS, values_of
 from services.orders.order.contacts import signed_token
 from services.orders.order.draft import full_order
@@ -57,12 +58,13 @@ log = structlog.get_logger("services.orders")
 class OrderMails:
     """Does the jobs of `order/mail_jobs.py`. One per process."""
 
-    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates) -> None:
+    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, known: KnownShop) -> None:
         self._store = store
         self._orders = OrderStore(store)
         self._personal = personal_data(store, Service.ORDERS)
         self._mailer = mailer
         self._templates = templates
+        self._known = known
         self._lease = SharedLease(store, _DAY_S, 3600.0)
         queue = jobs.queue_of(Service.ORDERS, jobs.MAIL_JOB)
         self.worker = Worker(store, queue, {jobs.MAIL_JOB: self._handle}, at_once=_AT_ONCE)
@@ -99,7 +101,7 @@ class OrderMails:
             return []
         language, link = contact.language.replace("_", "-"), await self._link(order)
         values = values_of(found, kind, job.arguments["number"], language, link)
-        await self._mailer.send(self._templates.write(job.subject, kind, contact.email, language, values))
+        await self._deliver(job.subject, kind, contact.email, language, values)
         return []
 
     async def _send_links(self, job: kvstore.Job) -> list[kvstore.Operation]:
@@ -118,9 +120,13 @@ class OrderMails:
         if first := next(filter(None, contacts), None):
             id_ = f"{job.subject}-{max(record.mod_revision for record in page.records)}-{min(ids)}"
             to, language = inbox_of(first.email), first.language.replace("_", "-")
-            await self._mailer.send(self._templates.write(id_, LINKS, to, language, {"orders": orders}))
+            await self._deliver(id_, LINKS, to, language, {"orders": orders})
         sent = [kvstore.Delete(record.key) for record in page.records]
         return [*sent, _links_job(mailbox, now_ms())] if page.more else [*sent]
+
+    async def _deliver(self, id_: str, kind: str, to: str, language: str, values: dict[str, Any]) -> None:
+        of_shop = (await self._known.recent()).in_mails(self._templates.shop_url)
+        await self._mailer.send(self._templates.write(id_, kind, to, language, values | of_shop))
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
         """Return the contact in the address record of an order, or None if it was erased."""

@@ -76,6 +76,7 @@ class Method(Struct, frozen=True, kw_only=True):
     - `unpaid_max`: for the flow `on_delivery`, how many orders of all customers may be unpaid. 0 means no limit.
     - `calls_per_s`: all workers together call the adapter at most this often. 0 means no limit.
     - `same_books`: the names of all providers that use the same account, if there are several. For the auditor.
+    - `is_test`: no real money moves. The back office warns of that.
     """
 
     name: str
@@ -91,6 +92,7 @@ class Method(Struct, frozen=True, kw_only=True):
     unpaid_max: int = 0
     calls_per_s: float = 0
     same_books: frozenset[str] = frozenset()
+    is_test: bool = False
 
     def __post_init__(self) -> None:
         if not _NAME.match(self.name):

@@ -29,7 +29,8 @@ async def show(visit: Visit) -> View:
     if not _SECRET.fullmatch(secret) or (visit.refusal is not None and visit.refusal.code == "no_enrolment"):
         return View("shop/second_factor.html", factor=factor)
     email = (await visit.users.get("/v1/users/me", AccountBody)).email
-    uri = pyotp.TOTP(secret).provisioning_uri(email[:_LABEL_CHARS_MAX], issuer_name=visit.site.name[:_LABEL_CHARS_MAX])
+    issuer = visit.shop.shown_name[:_LABEL_CHARS_MAX]
+    uri = pyotp.TOTP(secret).provisioning_uri(email[:_LABEL_CHARS_MAX], issuer_name=issuer)
     picture = segno.make(uri, micro=False).svg_data_uri(scale=5, light="white")
     return View("shop/second_factor_app.html", secret=secret, picture=picture, codes=visit.text("codes").split())
 

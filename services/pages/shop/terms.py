@@ -1,56 +1,30 @@
-"""The shop's terms and its returns policy. A shop replaces the examples with its own files (`--texts`)."""
+"""The shop's legal pages and its logo. The owner provides them in the back office (`staff/setup.py`)."""
 
 from __future__ import annotations
 
 from functools import partial
-from pathlib import Path
 from typing import Final
 
-from services.pages.reader import LANGUAGES
+from aiohttp import web
+
+from services.contracts.shop import TextBody, TextName, logo_hash
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.visit import Visit
-from services.pages.wording import N_
-from services.shared.web.serve import CannotServe
-
-# The title and the example of each text.
-_TEXTS: Final = {
-    "terms": (
-        N_("Terms of sale"),
-        N_(
-            "The checkout shows all costs before you order. We reserve the goods until the time that your order shows."
-            " If it is not paid by then, the order ends and you owe nothing."
-        ),
-    ),
-    "returns": (
-        N_("Returns policy"),
-        N_(
-            "Until your order is shipped, you can cancel it on its page. After the delivery, you can ask for a return"
-            " there. When we have received the goods, we refund what you paid for them."
-        ),
-    ),
-}
+from services.pages.wording import LEGAL_TEXTS
 
 
-def read_texts(directory: Path) -> dict[str, str]:
-    """Return the shop's own texts, by `NAME.LANGUAGE`. The file `terms.txt` is for each language that has no file such
-    as `terms.zh.txt`. Raises `CannotServe`."""
-    texts = {}
-    for name in _TEXTS:
-        for language in LANGUAGES:
-            own = directory / f"{name}.{language}.txt"
-            path = own if own.exists() else directory / f"{name}.txt"
-            try:
-                texts[f"{name}.{language}"] = path.read_text(encoding="utf-8").strip()
-            except (OSError, UnicodeDecodeError) as error:
-                raise CannotServe("startup_failed", f"--texts needs {path} as a text in UTF-8: {error}") from None
-    return texts
+async def _show(name: TextName, visit: Visit) -> View:
+    found = await visit.orders.find(f"/v1/shop/texts/{name}/{visit.reader.language}", TextBody)
+    return View("shop/terms.html", heading=visit.reader.text(LEGAL_TEXTS[name][0]), found=found)
 
 
-async def _show(name: str, visit: Visit) -> View:
-    title, example = map(visit.reader.text, _TEXTS[name])
-    own = visit.site.texts.get(f"{name}.{visit.reader.language}")
-    return View("shop/terms.html", heading=title, text=own or example, is_example=not own)
+async def read_logo(visit: Visit) -> web.Response:
+    """Pass the logo on from the order service. Old mails have the hash of an old logo, and get the present one."""
+    reply = await visit.orders.send("GET", "/v1/shop/logo")
+    is_named = visit.parameter("v") == logo_hash(reply.body)
+    headers = {"Cache-Control": "public, max-age=31536000, immutable" if is_named else "no-cache"}
+    return web.Response(body=reply.body, content_type="image/png", headers=headers)
 
 
-PAGES: Final = [Page(f"/{name}", partial(_show, name)) for name in _TEXTS]
+PAGES: Final = [*(Page(f"/{name}", partial(_show, name)) for name in TextName), Page("/logo", read_logo, is_file=True)]

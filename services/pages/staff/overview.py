@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from services.contracts.orders import OrderBody, StaffOrderBody, StatisticsBody
-from services.contracts.price_tables import PriceTables
 from services.pages.backend import Refusal, Service
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
+from services.pages.staff.setup import read_steps
 from services.pages.visit import Visit
 from services.pages.wording import N_, WORK_LISTS
 from services.shared.web import paging
@@ -73,12 +73,12 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = day_of(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    urgent, lists, statistics, queues, tables = await asyncio.gather(
+    urgent, lists, statistics, queues, (_, steps) = await asyncio.gather(
         attention(),
         asyncio.gather(*(orders(waits_for=name) for name in WORK_LISTS)),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _queues(visit),
-        visit.orders.get("/v1/price-tables", PriceTables),
+        read_steps(visit),
     )
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
@@ -88,7 +88,7 @@ async def show_overview(visit: Visit) -> View:
         urgent=urgent,
         lists={name: page for name, page in zip(WORK_LISTS, lists, strict=True) if page.data or page.has_more},
         queues=queues,
-        tables=tables,
+        next_steps=[step for step in steps.values() if not step.is_done],
         day=day,
         statistics=statistics,
         revenue={

@@ -52,7 +52,8 @@ _BOTH: Final = (
 class SmtpMailer:
     """Sends mails on at most `CONNECTIONS_MAX` connections. Further mails wait for their turn.
 
-    `name` is the sender's name. Raises `CannotServe` `bad_mail_url`."""
+    `name` is the sender's name. `route` names the server and the sender, and has no secret. Raises
+    `CannotServe` `bad_mail_url`."""
 
     def __init__(self, url: str) -> None:
         try:
@@ -73,6 +74,7 @@ class SmtpMailer:
         if is_tls_off and parts.username:
             raise _bad_url("with `tls=off`, the password would be sent in clear")
         self._sender, self._host = sender, parts.hostname
+        self.route = f"{sender} through {parts.scheme}://{self._host}:{self._port}"
         self._user = unquote(parts.username) if parts.username else None
         self._password = unquote(parts.password or "") if parts.username else None
         self._begins_with_tls = parts.scheme == "smtps"

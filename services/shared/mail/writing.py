@@ -53,7 +53,7 @@ class Templates:
             lstrip_blocks=True,
             auto_reload=False,
         )
-        self._jinja.globals.update(shop_name=shop_name, shop_url=self.shop_url)
+        self._jinja.globals.update(shop_name=shop_name, shop_logo="", shop_url=self.shop_url)
         self._names = frozenset(self._jinja.list_templates(("txt", "html")))
 
     def check(self, examples: Mapping[str, Mapping[str, Any]]) -> None:

@@ -24,14 +24,15 @@ _MESSAGE_CHARS_MAX = 300  # a message may quote a field name from the body, and 
 # character must be visible. (The pattern ends with \Z, because $ would also match before a final line feed.)
 _UNPRINTABLE = r"\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069"
 _UNSEEN = r"\s\u00ad\u034f\u061c\u115f\u1160\u180e\u200b-\u200f\u2060-\u2065\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0"
-_PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_UNSEEN}{_UNPRINTABLE}][^{_UNPRINTABLE}]*\Z"
+PRINTABLE = rf"\A[^{_UNPRINTABLE}]*[^{_UNSEEN}{_UNPRINTABLE}][^{_UNPRINTABLE}]*\Z"
 
-Name = Annotated[str, Meta(min_length=1, max_length=200, pattern=_PRINTABLE)]
-Text = Annotated[str, Meta(min_length=1, max_length=500, pattern=_PRINTABLE)]
+Name = Annotated[str, Meta(min_length=1, max_length=200, pattern=PRINTABLE)]
+Text = Annotated[str, Meta(min_length=1, max_length=500, pattern=PRINTABLE)]
 
 # The same for a page of text, which may have line feeds.
 _IN_LINES = r"[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*"
 _PRINTABLE_LINES = rf"\A{_IN_LINES}[^{_UNSEEN}{_UNPRINTABLE}]{_IN_LINES}\Z"
+ANY_LINES = rf"\A{_IN_LINES}\Z"  # for longer texts: to refuse one, the pattern above needs the square of its length
 LongText = Annotated[str, Meta(min_length=1, max_length=2000, pattern=_PRINTABLE_LINES)]
 
 

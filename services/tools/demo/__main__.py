@@ -3,32 +3,24 @@
 With `--stores 2`, the user service gets a cluster of its own. Each process finds its store by itself (`local_shop.py`).
 
 The store serves only clients with an access key. Each process makes the file of its own key (`private_files.py`), and
-the demo creates the keys in the store.
-
-The output of the demo goes to the terminal. The output of each other process goes to `data/logs/NAME.log`, which is
-replaced at each start. If a process ends by itself, all others are stopped, and the last lines of its log are shown.
+the demo creates the keys in the store. Its output goes to the terminal (`supervisor.py`).
 """
 
 from __future__ import annotations
 
 import os
-import re
 import sys
-from collections import deque
-from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Final
 
 import click
 from honcho.environ import parse_procfile
-from honcho.manager import SYSTEM_PRINTER_NAME, Manager
-from honcho.printer import Message
 
 from services.shared.local_shop import FIRST, OF_USERS, USERS_STORE
 from services.shared.private_files import ADMIN, access_key, make_private_directory, new_file
+from services.tools.supervisor import LOGS, supervise
 
-LOGS: Final = FIRST.directory / "logs"
 # The number of stores of the shop in ./data. Earlier shops, whose records this one cannot use, did not write this file.
 STORES: Final = FIRST.directory / "stores"
 REDIS: Final = "redis"  # the access key of `kvstore redis`
@@ -38,30 +30,6 @@ _WAYS_TO_PAY: Final = {
     "PAYMENT_PROVIDERS": "sandbox sandbox_page sandbox_qr bank_transfer cash_on_delivery store_credit",
     "BANK_TRANSFER_INSTRUCTIONS": "kvstore shop (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
 }
-_LINES_SHOWN: Final = 6  # the last lines of the log of a process that ended by itself
-_STOPPED: Final = re.compile(r"(\S+) stopped \(rc=(-?\d+)\)")  # honcho only says it in this message
-
-
-class Output:
-    """Takes each line from honcho. Writes those of the demo to the terminal, and all others to the logs."""
-
-    width = 0  # honcho sets it, but nothing here needs it
-
-    def __init__(self, names: list[str]) -> None:
-        make_private_directory(LOGS)
-        self._logs = {name: new_file(LOGS / f"{name}.log") for name in names if name != DEMO}
-        self.first_ended = ""
-
-    def write(self, message: Message) -> None:
-        if message.name == SYSTEM_PRINTER_NAME:
-            ended = _STOPPED.match(message.data)
-            self.first_ended = self.first_ended or (ended[1] if ended else "")
-        elif message.name == DEMO:
-            sys.stdout.buffer.write(message.data)
-            sys.stdout.buffer.flush()
-        else:
-            with suppress(OSError):  # if the disk is full, the line is lost, but nothing stops
-                self._logs[message.name].write(message.data)
 
 
 @click.command()
@@ -104,29 +72,10 @@ def _run(stores: int) -> int:
         access_key(OF_USERS.access, ADMIN)
     else:
         processes.pop(USERS_STORE, None)
-    output = Output(list(processes))
-    manager = Manager(output)
-    environment = {**_WAYS_TO_PAY, **os.environ, "PYTHONUNBUFFERED": "1"}
-    for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
-        environment.pop(name, None)  # they are meant for another program
-    if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
-        environment["FORCE_COLOR"] = "1"  # the demo writes to a pipe, but its output reaches a terminal
-    for name, command in processes.items():
-        manager.add_process(name, command, env=environment)
-    manager.loop()
-    if manager.returncode in (130, 143):
+    code = supervise(processes, {**_WAYS_TO_PAY, **os.environ}, DEMO)
+    if not code:
         print(f"\nStopped. `{_make_run(stores)}` continues with the same data. `rm -r data` deletes it.")
-        return 0
-    if output.first_ended != DEMO:  # the demo has already said why it failed
-        log = LOGS / f"{output.first_ended}.log"
-        with log.open(errors="replace") as lines:
-            last = deque(lines, _LINES_SHOWN)
-        print(
-            f"\nThe process {output.first_ended} ended by itself, so all others were stopped. Last lines of {log}:\n",
-            file=sys.stderr,
-        )
-        print("".join(last), file=sys.stderr)
-    return int(manager.returncode or 1)
+    return code
 
 
 if __name__ == "__main__":

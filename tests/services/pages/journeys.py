@@ -244,7 +244,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
-        "staff-coupon": "/staff/coupons/FIVE",
+        "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
         "demo": "/demo", "mails": "/demo/mails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip

@@ -2,12 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import pytest
-
-from services.pages.shop.terms import read_texts
-from services.shared.web.serve import CannotServe
 from services.tools.seed.load import load_prices
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
@@ -89,15 +83,3 @@ async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: P
     await guest.submit("erase")
     assert "zoe@example.com" not in guest.html
     assert (await guest.submit("refill")).fields("update")["pieces:cup"] == "2"
-
-
-async def test_a_shop_replaces_the_example_texts(pages: Pages, tmp_path: Path) -> None:
-    assert "This is an example" in (await (await pages.guest()).open("/returns")).text()
-    (tmp_path / "terms.txt").write_text("Our <terms>")
-    with pytest.raises(CannotServe, match=r"returns\.txt"):
-        read_texts(tmp_path)
-    (tmp_path / "returns.txt").write_text("30 days")
-    (tmp_path / "returns.zh.txt").write_text("三十天")
-    await pages.serve(texts=read_texts(tmp_path))
-    guest = await pages.guest(**{"Accept-Language": "zh"})
-    assert [(await guest.open(path)).text("article p") for path in ("/terms", "/returns")] == ["Our <terms>", "三十天"]

@@ -63,7 +63,7 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
 
 
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
-    cookies = Cookies(checked_site("http://u", "http://o", "shop", "", "", "", is_demo=False).secret)
+    cookies = Cookies(checked_site("http://u", "http://o", "", "", "", is_demo=False).secret)
     response = web.Response()
     cookies.write(response, Memory(), is_https=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})

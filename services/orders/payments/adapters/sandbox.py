@@ -73,6 +73,7 @@ CARD: Final = Method(
     abilities=frozenset(Ability),
     keys_kept_ms=24 * 3_600_000,
     same_books=frozenset({"sandbox", "sandbox_page", "sandbox_qr"}),
+    is_test=True,
 )
 # These two behave as most real providers do: they have a least amount, and fewer abilities.
 PAGE: Final = replace(

@@ -646,7 +646,8 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     rate = variable("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
     if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):
         raise kvstore.StartupError(f"STRIPE_CALLS_PER_S must be a whole number from 1 to 99999, not {rate!r}")
-    return StripeProvider(session, api_key, lambda: secrets().split(), method=replace(STRIPE, calls_per_s=int(rate)))
+    method = replace(STRIPE, calls_per_s=int(rate), is_test=is_test)
+    return StripeProvider(session, api_key, lambda: secrets().split(), method=method)
 
 
 def _secret(name: str, form: str, what: str) -> Callable[[], str]:

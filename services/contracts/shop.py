@@ -1,0 +1,152 @@
+"""The shop's name, logo and legal texts. The order service keeps them, and the pages and all mails show them."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Awaitable, Callable
+from enum import StrEnum
+from typing import Final
+
+import aiohttp
+import msgspec
+import structlog
+from msgspec import Struct
+
+from services.shared.mail.writing import SHOP_NAME
+from services.shared.store.ids import Timestamp
+from services.shared.web.connections import outgoing
+
+NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
+TEXT_CHARS_MAX: Final = 60_000  # some twenty printed pages
+FRESH_S: Final = 10.0  # each process shows a new name or logo after about this time
+_ANSWER_WITHIN_S: Final = 2.0  # then a page or a mail does without the answer
+_BODY_BYTES_MAX: Final = 4096
+
+log = structlog.get_logger("services")
+
+
+class ShopBody(Struct, frozen=True):
+    """`name` is empty until the owner has given one. `logo` is the hash of the logo, or empty."""
+
+    name: str = ""
+    logo: str = ""
+
+    @property
+    def shown_name(self) -> str:
+        return self.name or SHOP_NAME
+
+    @property
+    def logo_path(self) -> str:
+        """The path of the logo at the pages, or an empty text."""
+        return f"/logo?v={self.logo}" if self.logo else ""
+
+    def in_mails(self, shop_url: str) -> dict[str, str]:
+        """Return the values for the templates of mails. Without a name, a mail has that of its sender."""
+        values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
+        return {name: value for name, value in values.items() if value}
+
+
+class TextName(StrEnum):
+    """A legal text. `imprint` says who runs the shop, and how to reach them."""
+
+    TERMS = "terms"
+    RETURNS = "returns"
+    PRIVACY = "privacy"
+    IMPRINT = "imprint"
+
+
+class TextBody(Struct, frozen=True):
+    """A legal text in one language. It is plain text, with line feeds."""
+
+    language: str
+    text: str
+
+
+class MailDelivery(StrEnum):
+    """Where mails go: nowhere, into files on the machine, or to a mail server."""
+
+    OFF = "off"
+    FILES = "files"
+    SMTP = "smtp"
+
+
+class TestMailBody(Struct, frozen=True):
+    """The result of a test mail. `failure` says why the server has not taken it, or is empty."""
+
+    sent_at: Timestamp
+    failure: str
+
+
+class SetupBody(Struct, frozen=True):
+    """What the shop has of the things that it needs before it opens.
+
+    - `has_tax`: there are tax rates, or the seller's details say why no tax is due.
+    - `providers`: the names of the ways to pay. With `test_providers`, anybody can order without real money.
+    - `test_mail`: the newest test mail through the present server and sender, or null.
+    - `shop_url`: where the links in mails lead.
+    - `texts`: the legal texts that exist in at least one language.
+    """
+
+    has_name: bool
+    has_shipping: bool
+    has_tax: bool
+    writes_invoices: bool
+    providers: tuple[str, ...]
+    test_providers: tuple[str, ...]
+    mail: MailDelivery
+    test_mail: TestMailBody | None
+    shop_url: str
+    texts: tuple[TextName, ...]
+
+
+def logo_hash(file: bytes) -> str:
+    """Return the name of a logo in `ShopBody`."""
+    return hashlib.blake2b(file, digest_size=8).hexdigest()
+
+
+class KnownShop:
+    """The name and the logo as a process has last read them. `read` returns None if it cannot tell."""
+
+    def __init__(self, read: Callable[[], Awaitable[ShopBody | None]]) -> None:
+        self.shop = ShopBody()
+        self._read = read
+        self._read_s = float("-inf")
+        self._reading = asyncio.Lock()
+
+    def take(self, shop: ShopBody) -> None:
+        """Remember the result of a change."""
+        self.shop, self._read_s = shop, time.monotonic()
+
+    async def recent(self) -> ShopBody:
+        """Return the name and the logo. If they are older than `FRESH_S`, try to read them again first."""
+        async with self._reading:
+            if time.monotonic() - self._read_s >= FRESH_S and not await self.refresh():
+                self.take(self.shop)  # otherwise each waiting mail would wait for the service too
+        return self.shop
+
+    async def refresh(self) -> bool:
+        """Read them again, and return whether that has worked."""
+        before_s, found = self._read_s, await self._read()
+        if found is not None and self._read_s == before_s:  # a change that came meanwhile is newer
+            self.take(found)
+        return found is not None
+
+
+async def ask_for_shop(orders_url: str) -> ShopBody | None:
+    """Return the name and the logo from the order service, or None if it is away or `orders_url` is empty."""
+    if not orders_url:
+        return None
+    try:
+        async with (
+            asyncio.timeout(_ANSWER_WITHIN_S),
+            aiohttp.ClientSession(connector=outgoing(), raise_for_status=True) as session,
+            session.get(f"{orders_url.rstrip('/')}/v1/shop", allow_redirects=False) as answer,
+        ):
+            if not 0 < (answer.content_length or 0) <= _BODY_BYTES_MAX:
+                raise aiohttp.ClientPayloadError("the answer has no length, or is too long")
+            return msgspec.json.decode(await answer.read(), type=ShopBody)
+    except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
+        log.debug("cannot read the shop's name now", error=str(error) or type(error).__name__)
+        return None

@@ -1,0 +1,292 @@
+"""Endpoints of the shop's name, logo and legal texts, of the test mail, and of the state of all first steps.
+
+Customers take these for the owner's own words. So only admins change them, and each change is in the audit log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import secrets
+from collections.abc import Callable
+from typing import Annotated, ClassVar, Final
+
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import asdict, replace
+from PIL import Image
+
+import kvstore
+from services.contracts.catalogue import PICTURE_BYTES_MAX
+from services.contracts.emails import EMAIL_SCHEMA, checked_email
+from services.contracts.shop import (
+    NAME_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    KnownShop,
+    MailDelivery,
+    SetupBody,
+    ShopBody,
+    TestMailBody,
+    TextBody,
+    TextName,
+    logo_hash,
+)
+from services.orders.catalogue.catalogue import PUT_ATTEMPTS
+from services.orders.catalogue.resizing import image_of_upload
+from services.orders.invoices.records import SETTINGS_KEY, decode_settings
+from services.orders.mails.contents import TEST_MAIL
+from services.orders.payments.methods import PaymentMethods
+from services.orders.prices.records import TABLES_KEY, StoredTables, decode_tables
+from services.orders.shop.records import (
+    IDENTITY_KEY,
+    LOGO_KEY,
+    TEST_MAIL_KEY,
+    TEXTS,
+    StoredShop,
+    StoredTestMail,
+    StoredText,
+    decode_test_mail,
+    decode_text,
+    shop_in,
+    texts_of,
+)
+from services.shared.mail.mailers import Mailer, NotSent
+from services.shared.mail.smtp import SmtpMailer
+from services.shared.mail.writing import Templates
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.ids import now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, read_keys, read_ranges, revision_of
+from services.shared.web.answers import json_response
+from services.shared.web.bodies import ANY_LINES, PRINTABLE, RequestBody
+from services.shared.web.endpoints import Access, Call, Condition, delete, get, post, put
+from services.shared.web.etags import check_match, etag, tagged_response
+from services.shared.web.uploads import Media, Upload
+
+_PNG: Final = "image/png"  # some mail programs show no WebP
+_LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
+_TEST_MAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for an answer
+_FAILURE_CHARS_MAX: Final = 300
+
+Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
+# From the old record: the change for the audit log, and the writes.
+_Plan = Callable[[kvstore.Record | None], tuple[Change, list[kvstore.Operation]]]
+
+
+class ShopInput(RequestBody, frozen=True):
+    name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE, examples=["Lamps"])]
+
+
+class TextInput(RequestBody, frozen=True):
+    """Plain text. It may have line feeds."""
+
+    bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 100  # JSON may write a character as six
+
+    text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=ANY_LINES)]
+
+
+class TestMailInput(RequestBody, frozen=True):
+    email: Annotated[
+        str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
+    ]
+    language: Language = "en"
+
+
+class ShopApi:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        known: KnownShop,
+        methods: PaymentMethods,
+        mailer: Mailer | None,
+        templates: Templates,
+    ) -> None:
+        self._store = store
+        self._known = known
+        self._methods = methods
+        self._mailer = mailer
+        self._templates = templates
+        self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._resizing = asyncio.Lock()  # one image at a time: it may need some hundred MB
+
+    @get("/v1/shop", {200: ShopBody, 304: None}, reads_token=False)
+    async def read_shop(self, call: Call) -> web.Response:
+        """Read the shop's name, and the hash of its logo"""
+        record = await self._store.get(IDENTITY_KEY)
+        return tagged_response(call.request, encode(shop_in(record)), revision_of(record))
+
+    @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
+    async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
+        """Set the shop's name
+
+        All pages and mails have it after about ten seconds.
+        """
+        return await self._change_shop(call, [], name=body.name)
+
+    @get("/v1/shop/logo", {200: Media(_PNG)}, reads_token=False, problems=("not_found",))
+    async def read_logo(self, call: Call) -> web.Response:
+        """Read the shop's logo"""
+        record = await self._store.get(LOGO_KEY)
+        if record is None:
+            raise Problem("not_found", "The shop has no logo")
+        return web.Response(body=record.value, content_type=_PNG)
+
+    @put(
+        "/v1/shop/logo",
+        {200: ShopBody},
+        access=Access.ADMIN,
+        upload=Upload(("image/jpeg", _PNG, "image/webp"), PICTURE_BYTES_MAX),
+        problems=("invalid_picture",),
+    )
+    async def put_logo(self, call: Call, body: bytes) -> web.Response:
+        """Set the shop's logo
+
+        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 480 × 120. Transparent parts
+        become white.
+        """
+        async with self._resizing:
+            file = await asyncio.to_thread(_logo_of, body)
+        return await self._change_shop(call, [kvstore.Put(LOGO_KEY, file)], logo=logo_hash(file))
+
+    @delete("/v1/shop/logo", {200: ShopBody}, access=Access.ADMIN)
+    async def delete_logo(self, call: Call) -> web.Response:
+        """Remove the shop's logo"""
+        return await self._change_shop(call, [kvstore.Delete(LOGO_KEY)], logo="")
+
+    @get("/v1/shop/texts/{name}/{language}", {200: TextBody}, reads_token=False)
+    async def read_text(self, call: Call, name: TextName, language: Language) -> web.Response:
+        """Read a legal text
+
+        If the shop does not have it in this language, the answer has it in another one, and its ETag is "0".
+        """
+        start = texts_of(name)
+        reads = [kvstore.Range(start + language.encode()), kvstore.Range(start, kvstore.prefix_end(start), 1)]
+        own, other = (found.records for found in (await self._store.txn(success=reads)).ranges)
+        if not other:
+            raise Problem("not_found", "The shop has not published this text")
+        record = (own or other)[0]
+        body = TextBody(record.key.removeprefix(start).decode(), decode_text(record.value).text)
+        return json_response(encode(body), headers={"ETag": etag(record.mod_revision if own else 0)})
+
+    @put("/v1/shop/texts/{name}/{language}", {200: TextBody}, access=Access.ADMIN, condition=Condition.OFFERED)
+    async def put_text(self, call: Call, name: TextName, language: Language, body: TextInput) -> web.Response:
+        """Publish a legal text in one language
+
+        The shop does not keep the text that this replaces.
+        """
+        revision = await self._change_text(call, name, language, StoredText(body.text))
+        return json_response(encode(TextBody(language, body.text)), headers={"ETag": etag(revision)})
+
+    @delete("/v1/shop/texts/{name}/{language}", {204: None}, access=Access.ADMIN, condition=Condition.OFFERED)
+    async def delete_text(self, call: Call, name: TextName, language: Language) -> web.Response:
+        """Remove a legal text in one language"""
+        await self._change_text(call, name, language, None)
+        return web.Response(status=204)
+
+    @post("/v1/shop/test-mail", {200: TestMailBody}, access=Access.ADMIN)
+    async def send_test_mail(self, call: Call, body: TestMailInput) -> web.Response:
+        """Send a test mail
+
+        The answer comes when the mail server has taken or refused the mail, after at most ten seconds. A mail that
+        fails is not tried again.
+        """
+        to = checked_email(body.email)
+        await self._write(call, TEST_MAIL_KEY, lambda _: (Change(target="shop"), []))  # a former admin sends nothing
+        failure = (await self._try_mail(to, body.language))[:_FAILURE_CHARS_MAX]
+        result = StoredTestMail(self._route, now_ms(), failure)
+        await self._store.put(TEST_MAIL_KEY, encode(result))
+        return json_response(encode(_test_mail_body(result)))
+
+    @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
+    async def read_setup(self, call: Call) -> web.Response:
+        """Read what the shop still needs before it opens
+
+        Payments and mails are as the process that answers has them.
+        """
+        (identity, priced, invoicing, tested), (texts,) = await asyncio.gather(
+            read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_MAIL_KEY)),
+            read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
+        )
+        tables = decode_tables(priced.value) if priced else StoredTables()
+        invoices = decode_settings(invoicing.value) if invoicing else None
+        test = decode_test_mail(tested.value) if tested else None
+        providers = self._methods.providers
+        body = SetupBody(
+            has_name=bool(shop_in(identity).name),
+            has_shipping=bool(tables.shipping_rates),
+            has_tax=bool(tables.tax_rates or (invoices and invoices.seller.exemption)),
+            writes_invoices=invoices is not None and invoices.is_on,
+            providers=tuple(providers),
+            test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
+            mail=MailDelivery.SMTP if self._route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
+            test_mail=_test_mail_body(test) if test and test.route == self._route else None,
+            shop_url=self._templates.shop_url,
+            texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
+        )
+        return json_response(encode(body))
+
+    async def _try_mail(self, to: str, language: str) -> str:
+        """Send the test mail. Return why that has failed, or an empty text."""
+        if self._mailer is None:
+            return "the order service has no MAIL_URL"
+        values = (await self._known.recent()).in_mails(self._templates.shop_url)
+        try:
+            mail = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_MAIL, to, language, values)
+            async with asyncio.timeout(_TEST_MAIL_WITHIN_S):
+                await self._mailer.send(mail)
+        except TimeoutError:
+            return f"the mail server has not answered in {_TEST_MAIL_WITHIN_S:g} seconds"
+        except (NotSent, OSError) as error:
+            return str(error) or type(error).__name__
+        return ""
+
+    async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: str) -> web.Response:
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            new = replace(shop_in(old), **fields)
+            before, after = difference(shop_in(old), new, fields)
+            stored = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
+            return Change(target="shop", before=before, after=after), [stored, *writes]
+
+        old, _ = await self._write(call, IDENTITY_KEY, plan)
+        shop = replace(shop_in(old), **fields)
+        self._known.take(shop)
+        return json_response(encode(shop))
+
+    async def _change_text(self, call: Call, name: TextName, language: str, new: StoredText | None) -> int:
+        key = texts_of(name) + language.encode()
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
+            before, after = difference(old and decode_text(old.value), new, ("text",))
+            change = Change(target=f"texts/{name}-{language}", before=before, after=after)
+            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
+
+        return (await self._write(call, key, plan))[1]
+
+    async def _write(self, call: Call, key: bytes, plan: _Plan) -> tuple[kvstore.Record | None, int]:
+        """Make a change that depends on one record, with its entry in the audit log. Return the old record, and the new
+        revision. Raises `Problem`: `invalid_token`, `contended`, and those of `plan`."""
+        by = call.staff
+        for _ in range(PUT_ATTEMPTS):
+            old = await self._store.get(key)
+            change, writes = plan(old)
+            writes += await self._audit.puts_by(by, change)
+            result = await self._store.txn([*by.signed_in, kvstore.unchanged(key, revision_of(old))], writes, by.marks)
+            if result.succeeded:
+                return old, result.revision
+            by.check(result.ranges)
+        raise Problem("contended", "Somebody else kept changing this: try again")
+
+
+def _logo_of(upload: bytes) -> bytes:
+    """Return the PNG file of a logo. Raises `Problem` `invalid_picture`."""
+    image, file = image_of_upload(upload), io.BytesIO()
+    image.thumbnail(_LOGO_PIXELS, Image.Resampling.LANCZOS)
+    image.save(file, "PNG")
+    return file.getvalue()
+
+
+def _test_mail_body(stored: StoredTestMail) -> TestMailBody:
+    return TestMailBody(timestamp(stored.sent_ms), stored.failure)

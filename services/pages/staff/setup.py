@@ -1,0 +1,116 @@
+"""The first steps of a new shop, and the forms for its name, its logo, its legal texts and a test mail."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final, NamedTuple
+
+from services.contracts.shop import (
+    NAME_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    MailDelivery,
+    SetupBody,
+    ShopBody,
+    TestMailBody,
+    TextBody,
+    TextName,
+)
+from services.pages.backend import Refusal
+from services.pages.reader import LANGUAGES
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.visit import Visit
+from services.pages.wording import N_
+from services.shared.web import paging
+
+_SHOP: Final = "/v1/shop"
+_NO_TEXT: Final = '"0"'  # as an ETag
+
+
+class Step(NamedTuple):
+    """One thing that a shop needs. `address` is the page on which it is done."""
+
+    name: str
+    title: str
+    address: str
+    is_done: bool
+
+
+async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
+    """Return the state of the shop, and its steps by name. Raises `Refusal`."""
+    setup, products = await asyncio.gather(
+        visit.orders.get(f"{_SHOP}/setup", SetupBody),
+        visit.orders.page("/v1/products", paging.Page[Any], 1, is_active="true"),
+    )
+    has_mail = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
+    steps = (
+        Step("name", N_("Name and logo"), "/staff/setup#step-name", setup.has_name),
+        Step("products", N_("Products"), "/staff/setup#step-products", bool(products.data)),
+        Step("shipping", N_("Shipping costs"), "/staff/prices", setup.has_shipping),
+        Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
+        Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
+        Step("payment", N_("Payment"), "/staff/setup#step-payment", bool(setup.providers) and not setup.test_providers),
+        Step("mail", N_("Mail"), "/staff/setup#step-mail", has_mail),
+        Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
+    )
+    return setup, {step.name: step for step in steps}
+
+
+async def show_setup(visit: Visit) -> View:
+    (setup, steps), shop = await asyncio.gather(read_steps(visit), visit.orders.get(_SHOP, ShopBody))
+    visit.known_shop.take(shop)
+    return View("staff/setup.html", setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
+
+
+async def save_name(visit: Visit) -> None:
+    """Save the name, and the logo if the form has one."""
+    await visit.orders.send("PUT", _SHOP, {"name": visit.text("name")})
+    if visit.upload:
+        await visit.orders.send("PUT", f"{_SHOP}/logo", visit.upload)
+    visit.say(N_("Your changes are saved."))
+
+
+async def remove_logo(visit: Visit) -> None:
+    await visit.orders.send("DELETE", f"{_SHOP}/logo")
+    visit.say(N_("Your changes are saved."))
+
+
+async def send_test_mail(visit: Visit) -> str:
+    body = {"email": visit.text("email"), "language": visit.reader.language}
+    if (await visit.orders.send("POST", f"{_SHOP}/test-mail", body)).decoded(TestMailBody).failure:
+        return "/staff/setup#step-mail"
+    visit.say(N_("The test mail is sent. Check that it arrives."))
+    return "/staff/setup"
+
+
+def _text_path(visit: Visit) -> str:
+    return f"{_SHOP}/texts/{visit.part('name')}/{visit.part('language')}"
+
+
+async def show_text(visit: Visit) -> View:
+    text, etag = "", _NO_TEXT
+    try:
+        reply = await visit.orders.send("GET", _text_path(visit))
+    except Refusal as refusal:
+        if refusal.code != "not_found":
+            raise
+    else:
+        etag = reply.headers["ETag"]
+        text = "" if etag == _NO_TEXT else reply.decoded(TextBody).text
+    return View("staff/text.html", text=text, etag=etag, chars_max=TEXT_CHARS_MAX)
+
+
+async def save_text(visit: Visit) -> str:
+    etag, text = visit.header_value("etag"), visit.text("text")
+    headers = {"If-None-Match": "*"} if etag == _NO_TEXT else {"If-Match": etag}
+    method, body = ("PUT", {"text": text}) if text else ("DELETE", None)
+    await visit.orders.send(method, _text_path(visit), body, headers=headers)
+    visit.say(N_("Your changes are saved."))
+    return "/staff/setup"
+
+
+_TEXT_PAGE: Final = f"/staff/setup/{{name:{'|'.join(TextName)}}}/{{language:{'|'.join(LANGUAGES)}}}"
+PAGES: Final = [
+    Page("/staff/setup", show_setup, Who.STAFF, {"name": save_name, "no-logo": remove_logo, "mail": send_test_mail}),
+    Page(_TEXT_PAGE, show_text, Who.STAFF, {"save": save_text}),
+]
