@@ -114,7 +114,7 @@ from kvstore.protocol.model import (
 from kvstore.system.certificates import Kept
 from kvstore.system.https import accept_tls
 
-__version__ = "0.1.0"
+__version__ = "1.0.0"
 
 __all__ = [
     "AccessDenied",

@@ -35,8 +35,10 @@ NAVIGATION = {
         "docs/certificates": "Certificates",
         "docs/access": "Access keys",
         "docs/site/reference": "Reference",
+        "CHANGELOG": "Changelog",
     },
     "The shop": {
+        "docs/shop": "Your own shop",
         "docs/pages": "In the browser",
         "docs/services": "Services",
         "docs/prices": "Tax, shipping and coupons",

@@ -126,4 +126,5 @@ def create_app(
 async def _keep_fresh(known: KnownShop) -> None:
     """Read the shop's name and logo regularly, until the task is cancelled. So no page waits for them."""
     while True:
-        await asyncio.sleep(FRESH_S if await known.refresh() else _ASK_AGAIN_S)
+        is_known = await known.refresh()
+        await asyncio.sleep(FRESH_S if is_known else _ASK_AGAIN_S)

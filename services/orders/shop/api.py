@@ -193,7 +193,8 @@ class ShopApi:
         fails is not tried again.
         """
         to = checked_email(body.email)
-        await self._write(call, TEST_MAIL_KEY, lambda _: (Change(target="shop"), []))  # a former admin sends nothing
+        # The entry in the audit log comes first. So a former admin sends nothing.
+        await self._write(call, TEST_MAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
         failure = (await self._try_mail(to, body.language))[:_FAILURE_CHARS_MAX]
         result = StoredTestMail(self._route, now_ms(), failure)
         await self._store.put(TEST_MAIL_KEY, encode(result))
@@ -247,7 +248,7 @@ class ShopApi:
             new = replace(shop_in(old), **fields)
             before, after = difference(shop_in(old), new, fields)
             stored = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
-            return Change(target="shop", before=before, after=after), [stored, *writes]
+            return Change(target="shop/identity", before=before, after=after), [stored, *writes]
 
         old, _ = await self._write(call, IDENTITY_KEY, plan)
         shop = replace(shop_in(old), **fields)
@@ -260,7 +261,7 @@ class ShopApi:
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
             before, after = difference(old and decode_text(old.value), new, ("text",))
-            change = Change(target=f"texts/{name}-{language}", before=before, after=after)
+            change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
 
         return (await self._write(call, key, plan))[1]

@@ -40,6 +40,7 @@ class StoredTestMail(Struct, frozen=True, tag_field="v", tag=1):
     failure: str
 
 
+decode_shop = msgspec.json.Decoder(StoredShop).decode
 decode_text = msgspec.json.Decoder(StoredText).decode
 decode_test_mail = msgspec.json.Decoder(StoredTestMail).decode
 
@@ -49,7 +50,7 @@ def texts_of(name: TextName) -> bytes:
 
 
 def shop_in(record: kvstore.Record | None) -> ShopBody:
-    stored = StoredShop() if record is None else msgspec.json.decode(record.value, type=StoredShop)
+    stored = StoredShop() if record is None else decode_shop(record.value)
     return ShopBody(stored.name, stored.logo)
 
 

@@ -65,8 +65,8 @@ async def show_setup(visit: Visit) -> View:
 async def save_name(visit: Visit) -> None:
     """Save the name, and the logo if the form has one."""
     await visit.orders.send("PUT", _SHOP, {"name": visit.text("name")})
-    if visit.upload:
-        await visit.orders.send("PUT", f"{_SHOP}/logo", visit.upload)
+    if visit.uploads:
+        await visit.orders.send("PUT", f"{_SHOP}/logo", visit.uploads[0])
     visit.say(N_("Your changes are saved."))
 
 

@@ -32,6 +32,7 @@ from services.tools.audit.notes import check_notes
 from services.tools.audit.orders import OrderPass
 from services.tools.audit.prices import check_coupons
 from services.tools.audit.recorded_changes import check_recorded_changes
+from services.tools.audit.shop import check_shop
 from services.tools.audit.view import Progress, View
 
 # If a revision is forgotten three times, the store keeps too little history for its size.
@@ -125,6 +126,7 @@ async def _run(
     checked["notes"] = await check_notes(view, jobs)
     checked["products"] = await stock.check_stock(view, over_orders.promised)
     checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
+    await check_shop(view)
     await over_orders.unpaid_cash.check(view)
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)

@@ -53,9 +53,7 @@ async def _until(what: str, attempt: Callable[[], Awaitable[object]]) -> None:
             await attempt()
         except (kvstore.KvError, aiohttp.ClientError, TimeoutError) as error:
             if time.monotonic() > until_s:
-                sys.exit(
-                    f"Waited {_READY_WITHIN_S:g} s for {what}: {error}. The folder data/logs of your shop has more."
-                )
+                sys.exit(f"Waited {_READY_WITHIN_S:g} s for {what}: {error}. See data/logs in your shop.")
             await asyncio.sleep(_POLL_S)
         else:
             return

@@ -16,8 +16,8 @@ import kvstore
 from kvstore.cli.main import cli, run
 from services.__main__ import main as services
 from services.shared.mail.mailers import FileMailer, Mail
-from services.tools.demo.__main__ import Output
 from services.tools.sandbox_psp.books import Books
+from services.tools.supervisor import Output
 from tests.imports import name_of, sources
 from tests.kvstore.system.test_paths import options_of
 
@@ -63,7 +63,7 @@ async def test_others_cannot_read_mails_payments_and_logs(working: Path) -> None
     (working / "data/logs/users.log").touch()
     await FileMailer("mail").send(Mail("reset/7/ab", "reset", "ada@example.com", "7.token", "Subject", "Text"))
     await Books(Path("new/books")).close()
-    for log in Output(["users", "demo"])._logs.values():
+    for log in Output(["users", "demo"], "demo")._logs.values():
         log.close()
     assert exposed(working) == ["data", "mail"]
     assert exposed(working / "mail") == exposed(working / "data/logs") == []

@@ -979,6 +979,12 @@ async def an_account_that_is_not_encrypted(it: Damaged) -> str:
     return "users/user/8"
 
 
+@damage("shop_logo")
+async def a_logo_without_its_file(it: Damaged) -> str:
+    await it.put("orders/shop/identity", {"v": 1, "name": "Lamps", "logo": "0123456789abcdef"})
+    return "orders/shop/logo"
+
+
 @damage("credit_conserved")
 async def store_credit_that_nobody_granted(it: Damaged) -> str:
     await it.put("users/credit/8", {"v": 1, "balances": {"EUR": {"available": 0, "held": 1}}})

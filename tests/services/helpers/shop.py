@@ -155,10 +155,12 @@ class Shop:
         self.secrets = [_EVENTS_SECRET]
         """The secrets that sign the events of the user service to the order service."""
         orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_secrets=self.secrets.copy)
-        subscriber = orders_subscriber(f"http://127.0.0.1:{orders_socket.getsockname()[1]}", self.secrets.copy)
+        orders_url = f"http://127.0.0.1:{orders_socket.getsockname()[1]}"
+        subscriber = orders_subscriber(orders_url, self.secrets.copy)
         settings = Settings(
             demands_second_factor=demands_second_factor,
             mailer=self.outbox,
+            orders_url=orders_url if tells_orders else "",
             allowance=allowance,
             subscribers=(subscriber,) if tells_orders else (),
             credit_secrets=CREDIT_SECRETS.copy,

@@ -12,7 +12,8 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
         answer = await pages.paid.shop.orders.post("/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}], **body})
         return (await answer.json())["total"]
 
-    assert "charges no tax" in (await staff.open("/staff")).text()
+    assert "Tax rates" in (await staff.open("/staff")).text("#next-steps")
+    assert "charges no tax" in (await staff.open("/staff/prices")).text()
     await (await staff.open("/staff/prices")).submit("settings", {"home": "DE", "prices": "net"})
     await staff.submit("add-tax", {"countries": "de, uk", "rate": "5,5"}, 422)
     assert "The United Kingdom is GB" in staff.text("#add-tax")

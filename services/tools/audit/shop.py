@@ -1,0 +1,23 @@
+"""Checks the records of the shop's name, logo and legal texts."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.contracts.shop import logo_hash
+from services.orders.shop.records import IDENTITY_KEY, LOGO_KEY, TEXTS, StoredShop, decode_shop, decode_text
+from services.tools.audit.findings import declare
+from services.tools.audit.view import View
+
+LOGO: Final = declare("shop_logo", "The shop has the file of the logo that it names, and no other.")
+
+
+async def check_shop(view: View) -> None:
+    """Report records that cannot be read, and a logo that does not fit its hash."""
+    identity, logo = await view.get([IDENTITY_KEY, LOGO_KEY])
+    shop = StoredShop() if identity is None else view.decode(decode_shop, identity)
+    found = "" if logo is None else logo_hash(logo.value)
+    if shop is not None and shop.logo != found:
+        view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
+    async for record in view.scan(TEXTS):
+        view.decode(decode_text, record)

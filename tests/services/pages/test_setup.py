@@ -1,0 +1,69 @@
+"""The shop's name, logo and legal texts, and the state of its first steps."""
+
+from __future__ import annotations
+
+import aiohttp
+
+import kvstore
+from services.orders.app import Settings
+from services.shared.mail.smtp import SmtpMailer
+from services.shared.web.tokens import Role
+from services.tools.audit.run import audit
+from services.users.mail_jobs import RESET
+from tests.services.helpers.mail_server import TAKEN, MailServer
+from tests.services.helpers.shop import Shop, problem
+from tests.services.orders.catalogue.test_pictures import RED, plain, saved
+from tests.services.pages.conftest import Pages
+
+
+async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) -> None:
+    admin, guest = await pages.staff(Role.ADMIN), await pages.guest(**{"Accept-Language": "zh"})
+    assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
+    assert "without real money" in (await admin.open("/staff/setup")).text("#step-payment")
+    form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "logo": None}))
+    form.add_field("logo", saved(plain(RED)), filename="logo.png")
+    await admin.request("POST", admin.url, data=form)
+    assert admin.text("#step-name .badge") == "Done"
+    assert (await guest.open("/privacy")).text(".brand") == "Tea & <Co>"
+    async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.brand img')[0]['src']}") as logo:
+        assert (await logo.read())[1:4] == b"PNG"
+        assert "immutable" in logo.headers["Cache-Control"]
+    assert (await audit(pages.store)).is_clean
+    assert (await admin.submit("no-logo")).page.select(".logo") == []
+
+    late = await (await pages.staff(Role.ADMIN)).open("/staff/setup/terms/en")
+    await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Our <terms>"})
+    assert (await late.submit("save", {"text": "Mine"}, 412)).text("textarea") == "Mine"
+    assert (await guest.open("/terms")).text("article p[lang=en]") == "Our <terms>"
+    for typed, shown in (("条款", "条款"), ("", "Our <terms>")):
+        await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": typed})
+        assert (await guest.open("/terms")).text("article p") == shown
+    assert admin.text("#step-texts .badge") == "To do"
+    answer = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
+    await problem(answer, 403, "forbidden")
+
+
+async def test_a_test_mail_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
+    async with (
+        MailServer.open() as server,
+        Shop(store, orders_settings=Settings(mailer=SmtpMailer(server.url))) as shop,
+    ):
+        admin = (await shop.admin()).headers
+
+        async def newest(at: Shop) -> dict[str, str] | None:
+            return (await (await at.orders.get("/v1/shop/setup", headers=admin)).json())["test_mail"]
+
+        await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
+        await shop.orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=admin)
+        for answer, failure in (("550 no", "the server refuses the receiver with 550"), (TAKEN, "")):
+            server.answer = answer.__str__
+            await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
+            assert (await newest(shop))["failure"] == failure
+        ((_, mail),) = server.mails
+        assert mail["Subject"] == "A test mail from Tea"
+        assert '<img src="http://127.0.0.1:8000/logo?v=' in mail.get_body(("html",)).get_content()
+        await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
+        assert ">Tea</p>" in (await shop.outbox.next(RESET)).html
+        other = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
+        async with Shop(store, orders_settings=other) as restarted:
+            assert await newest(restarted) is None
