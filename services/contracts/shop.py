@@ -80,7 +80,7 @@ class TestMailBody(Struct, frozen=True):
 
 
 class SetupBody(Struct, frozen=True):
-    """What the shop has of the things that it needs before it opens.
+    """The state of the first steps of a shop.
 
     - `has_tax`: there are tax rates, or the seller's details say why no tax is due.
     - `providers`: the names of the ways to pay. With `test_providers`, anybody can order without real money.
