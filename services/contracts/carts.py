@@ -44,7 +44,8 @@ class QuoteProblem(StrEnum):
 class CartLineBody(Struct, frozen=True, omit_defaults=True):
     """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is unit price ×
     quantity, or null if the product has no price in the cart's currency. `available` is the number of pieces that can
-    be ordered now. If the product has a picture, `picture` is its hash.
+    be ordered now, or null if the stock is not counted. If the product has a picture, `picture` is its hash. If it is
+    not for sale, there is no `product_id`.
 
     The problems `product_changed` and `mixed_currencies` mean that the shop has changed the product since it was put
     into the cart. To order the changed product, put it into the cart again. If the cart has other products in the old
@@ -56,9 +57,10 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     unit_price: int | None
     currency: str | None
     total: int | None
-    available: int
+    available: int | None
     problem: LineProblem | None
     picture: str = ""
+    product_id: int = 0
 
 
 class QuoteBody(Struct, frozen=True):

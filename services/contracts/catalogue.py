@@ -1,23 +1,107 @@
-"""The answers about products and their stock, and the limits that a client has to know."""
+"""The answers about products and their stock, and the limits that a client has to know.
+
+A product is what has a page. A variant is what is sold, and its SKU names it in carts, orders and stock. A product
+without options has one variant.
+"""
 
 from __future__ import annotations
 
 from typing import Final
+from urllib.parse import quote
 
 from msgspec import Struct
 
 from services.shared.store.ids import Timestamp
 
-ONE_SKU: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"  # a regular expression
-QUANTITY_MAX: Final = 1_000_000  # of one product, in a cart or an order
+SKU_CHARS_MAX: Final = 100  # as in WooCommerce. The largest order then still fits into one transaction
+_UNPRINTABLE: Final = r"\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffe\uffff"  # XML forbids the last two
+# Browsers remove "." and ".." from an address, so these two cannot be names.
+SKU_PATTERN: Final = rf"\A(?!\.\.?\Z)(?!\s)[^{_UNPRINTABLE}]+(?<!\s)\Z"
+LINE_PATTERN: Final = rf"\A[^{_UNPRINTABLE}]*\Z"  # a line of text, which may be empty
+TEXT_CHARS_MAX: Final = 255  # of a name, a tag, an option and the like; as in Shopify
+ITEM_NAME_CHARS_MAX: Final = 300  # of a product's name together with the options of a variant
+DESCRIPTION_CHARS_MAX: Final = 100_000  # Shopify allows 64 KB
+VARIANTS_MAX: Final = 250  # of a product. With their first stock, they fill one transaction
+PICTURES_MAX: Final = 250  # of a product; as in Shopify
+TAGS_MAX: Final = 250  # of a product; as in Shopify
+OPTIONS_MAX: Final = 10  # of a product. Shopify allows 3
+PRODUCT_CATEGORIES_MAX: Final = 100  # of a product: more than any menu shows
+QUANTITY_MAX: Final = 1_000_000  # of one variant, in a cart or an order
 PICTURE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo from a phone
 
 
-class ProductBody(Struct, frozen=True, omit_defaults=True):
-    """A product. If there is no `customer_limit`, the general limits of the shop apply. If the product has a picture,
-    `picture` is a short hash of it. `weight_g` is in grams."""
+def escaped(name: str) -> str:
+    """Return a SKU or a handle as a part of a path: `A/B 1` gives `A%2FB%201`."""
+    return quote(name, safe="")
+
+
+class CategoryBody(Struct, frozen=True):
+    """A category. `parent_id` is 0 at the top of the tree. `path` has the names from the top down to its own."""
+
+    id: int
+    name: str
+    parent_id: int
+    path: tuple[str, ...]
+
+
+class PictureBody(Struct, frozen=True):
+    """A picture of a product. Its files are at `/v1/pictures/{hash}/{size}`. `alt` says in words what it shows."""
+
+    hash: str
+    alt: str
+
+
+class VariantBody(Struct, frozen=True):
+    """A variant of a product.
+
+    - `options`: a value for each option of the product. It is empty if the option does not apply.
+    - `former_price`: the price to show crossed out, or 0.
+    - `customer_limit`: 0 if the general limits of the shop apply.
+    - `picture`: the hash of one of the product's pictures, or empty.
+    - `available`: how many pieces can be sold, or null if the stock is not counted."""
 
     sku: str
+    price: int
+    options: tuple[str, ...]
+    former_price: int
+    barcode: str
+    weight_g: int
+    tax_class: str
+    customer_limit: int
+    is_counted: bool
+    is_active: bool
+    picture: str
+    available: int | None
+
+
+class ProductBody(Struct, frozen=True):
+    """A product with its variants. Customers get only the active variants. `handle` is its name in addresses.
+    `description` is clean HTML. `options` are the names of that in which the variants differ, such as "Size"."""
+
+    id: int
+    handle: str
+    name: str
+    currency: str
+    description: str
+    brand: str
+    tags: tuple[str, ...]
+    categories: tuple[CategoryBody, ...]
+    options: tuple[str, ...]
+    pictures: tuple[PictureBody, ...]
+    variants: tuple[VariantBody, ...]
+    is_active: bool
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class SkuBody(Struct, frozen=True, omit_defaults=True):
+    """One variant together with its product. `name` includes its options. `category` is the name of the product's first
+    category, or empty. If there is no `customer_limit`, the general limits of the shop apply. `picture` is the hash of
+    its picture, if it has one. `weight_g` is in grams."""
+
+    sku: str
+    product_id: int
+    handle: str
     name: str
     price: int
     currency: str
@@ -25,6 +109,7 @@ class ProductBody(Struct, frozen=True, omit_defaults=True):
     category: str
     tax_class: str
     is_active: bool
+    is_counted: bool
     created_at: Timestamp
     updated_at: Timestamp
     customer_limit: int = 0
@@ -32,17 +117,11 @@ class ProductBody(Struct, frozen=True, omit_defaults=True):
     weight_g: int = 0
 
 
-class CategoryBody(Struct, frozen=True):
-    """A category. `name` is the `category` of its products."""
-
-    name: str
-
-
 class AvailabilityBody(Struct, frozen=True):
-    """The stock of a product, for customers: how many pieces can be sold."""
+    """The stock of a variant, for customers: how many pieces can be sold, or null if the stock is not counted."""
 
     sku: str
-    available: int
+    available: int | None
 
 
 class AdjustmentBody(Struct, frozen=True):

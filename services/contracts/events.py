@@ -10,6 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from services.contracts.catalogue import escaped
 from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT
 from services.shared.store.ids import ID_MAX, Id
 
@@ -88,6 +89,11 @@ def order(order_id: int) -> str:
     return f"orders/{order_id}"
 
 
-def product(sku: str) -> str:
-    """Return the subject of the events of a product and of its stock."""
-    return f"products/{sku}"
+def product(product_id: int) -> str:
+    """Return the subject of the events of a product."""
+    return f"products/{product_id}"
+
+
+def stock(sku: str) -> str:
+    """Return the subject of the events of a variant's stock."""
+    return f"stock/{escaped(sku)}"

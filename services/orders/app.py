@@ -18,9 +18,9 @@ import kvstore
 from services.contracts.events import ORDER_TYPES
 from services.contracts.shop import KnownShop
 from services.orders.api import OrderEndpoints
-from services.orders.catalogue.api import CategoryApi, PictureApi, ProductApi, StockApi
+from services.orders.catalogue.api import CategoryApi, ProductApi, SkuApi
+from services.orders.catalogue.api_stock import StockApi
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.pictures import Pictures
 from services.orders.catalogue.search import ProductSearch
@@ -115,9 +115,9 @@ def create_app(
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
     pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store, declines)
     delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
-    api.add(ProductApi(catalogue, ProductSearch(store), pictures), tag="Products")
-    api.add(PictureApi(pictures), tag="Products")
-    api.add(CategoryApi(Categories(store, catalogue)), tag="Products")
+    api.add(SkuApi(catalogue, ProductSearch(store)), tag="Products")
+    api.add(ProductApi(store, catalogue, pictures), tag="Products")
+    api.add(CategoryApi(catalogue.categories), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")

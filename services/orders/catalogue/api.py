@@ -1,205 +1,297 @@
-"""Endpoints of products, and of their pictures, categories and stock."""
+"""Endpoints of products, and of their pictures and categories."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Annotated, Final
+from collections.abc import Sequence
+from typing import Annotated, ClassVar, Final
 
-import msgspec
 from aiohttp import web
-from msgspec import Meta, Struct
+from msgspec import Meta
+from msgspec.structs import replace
 
+import kvstore
 from services.contracts.catalogue import (
-    ONE_SKU,
     PICTURE_BYTES_MAX,
-    QUANTITY_MAX,
-    AdjustmentBody,
-    AvailabilityBody,
     CategoryBody,
+    PictureBody,
     ProductBody,
+    SkuBody,
+    VariantBody,
+    escaped,
 )
-from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
-from services.orders.catalogue.catalogue import Catalogue, StockLevel, StoredProduct, no_product
+from services.orders.catalogue.catalogue import Catalogue, no_product, refusal_of
 from services.orders.catalogue.categories import Categories
+from services.orders.catalogue.inputs import (
+    CustomerLimit,
+    Description,
+    Handle,
+    IsCounted,
+    KnownCurrency,
+    Label,
+    Line,
+    PictureHash,
+    ProductInput,
+    VariantInput,
+    Weight,
+    input_of,
+)
 from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.records import Product, Sku, TaxClass
+from services.orders.catalogue.records import (
+    Category,
+    Price,
+    Product,
+    Sku,
+    TaxClass,
+    item_of,
+    on_hand_key,
+)
 from services.orders.catalogue.resizing import Size
-from services.orders.catalogue.search import Currency, Price, ProductSearch, ProductsQuery
-from services.shared.problems import Problem, field_problem
-from services.shared.store.idempotency import Answer
-from services.shared.store.ids import now_ms, timestamp
-from services.shared.store.records import body_of, encode
+from services.orders.catalogue.search import ProductSearch, ProductsQuery
+from services.orders.catalogue.writes import ProductWrite, StoredProduct
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.ids import ID_MAX, Id
+from services.shared.store.records import body_of, encode, read_keys
 from services.shared.web.answers import json_response
-from services.shared.web.bodies import Name, RequestBody, Text
-from services.shared.web.endpoints import Access, Call, Condition, Query, delete, get, post, put
-from services.shared.web.etags import check_match, client_has, etag, tagged_response
-from services.shared.web.paging import Page, PageQuery
+from services.shared.web.bodies import RequestBody
+from services.shared.web.endpoints import Access, Call, Condition, delete, get, post, put
+from services.shared.web.etags import check_match, etag, tagged_response
+from services.shared.web.paging import Page
 from services.shared.web.uploads import Media, Upload
-
-DELTA_MAX: Final = 1_000_000_000
-SKUS_MAX: Final = 100  # the largest page of products. The longest SKUs then still fit into a request line of 8 KB
 
 _WEBP: Final = "image/webp"
 _FOR_EVER: Final = "public, max-age=31536000, immutable"  # a year: caches need not keep anything longer
-
-# A page or two of text in lines; it may be empty. (Before you raise the limit, see `search.py`: a list reads many
-# products at a time.)
-Description = Annotated[
-    str, Meta(max_length=2000, pattern=r"\A[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z")
-]
-CategoryOrNone = Annotated[
-    str,
-    Meta(
-        max_length=64,
-        pattern=r"\A([a-z0-9]+(-[a-z0-9]+)*)?\Z",
-        examples=["kitchen"],
-        description="Empty if the product is in no category.",
-    ),
-]
+_OF_WRITES: Final = ("sku_taken", "handle_taken", "product_too_large")
+_OF_TREE: Final = ("category_taken", "too_many_categories")
 
 
-_CUSTOMER_LIMIT: Final = (
-    "How many pieces of the product a customer may have in one order, and in all unpaid orders together. With 0 the "
-    "general limits of the shop apply."
-)
+class SkuInput(RequestBody, frozen=True):
+    """A product without options. `category` is the name of a category, which is created if it is missing. With
+    `is_active` false the product is archived: it cannot be ordered any more, and only staff see it."""
 
+    bytes_max: ClassVar[int] = ProductInput.bytes_max
 
-class ProductInput(RequestBody, frozen=True):
-    """A product. With `is_active` false it is archived: it cannot be ordered any more, and only staff see it."""
-
-    name: Annotated[Name, Meta(examples=["A blue mug"])]
+    name: Annotated[Label, Meta(examples=["A blue mug"])]
     price: Annotated[Price, Meta(examples=[1250])]
-    currency: Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
+    currency: KnownCurrency
     description: Description = ""
-    category: CategoryOrNone = ""
+    category: Annotated[Line, Meta(examples=["Kitchen"])] = ""
     is_active: bool = True
-    customer_limit: Annotated[int, Meta(ge=0, le=QUANTITY_MAX, description=_CUSTOMER_LIMIT)] = 0
+    is_counted: IsCounted = True
+    customer_limit: CustomerLimit = 0
     tax_class: TaxClass = STANDARD_CLASS
-    weight_g: Annotated[int, Meta(ge=0, le=10**9, description="The weight of one piece, in grams.")] = 0
+    weight_g: Weight = 0
 
 
-class AdjustmentInput(RequestBody, frozen=True):
-    """A change of the stock on hand: a positive `delta` adds pieces, a negative one removes them."""
+class CategoryInput(RequestBody, frozen=True):
+    """A category. With `parent_id` 0 it is at the top of the tree."""
 
-    delta: Annotated[int, Meta(ge=-DELTA_MAX, le=DELTA_MAX, extra_json_schema={"not": {"const": 0}}, examples=[10])]
-    reason: Annotated[Text, Meta(examples=["delivery"])]
-
-
-class PictureQuery(Query, frozen=True):
-    v: Annotated[
-        str, Meta(max_length=64, description="The `picture` of the product. With it, caches keep the file.")
-    ] = ""
-
-
-class StockQuery(Query, frozen=True):
-    skus: Annotated[
-        str,
-        Meta(
-            pattern=rf"\A({ONE_SKU}(,{ONE_SKU}){{0,{SKUS_MAX - 1}}})?\Z",
-            description=f"At most {SKUS_MAX} SKUs with commas between them, with the capitals of the list of products.",
-            examples=["mug-blue,tray"],
-        ),
-    ]
-
-
-class StockBody(Struct, frozen=True):
-    """The stock of a product, for staff. `on_hand`: pieces that can be sold. `reserved`: pieces of orders that are not
-    paid yet. `allocated`: pieces of paid orders that are not shipped yet."""
-
-    sku: str
-    on_hand: int
-    reserved: int
-    allocated: int
+    name: Annotated[Label, Meta(examples=["Home & Garden"])]
+    parent_id: Annotated[int, Meta(ge=0, le=ID_MAX, examples=[0])] = 0
 
 
 class ProductApi:
-    def __init__(self, catalogue: Catalogue, search: ProductSearch, pictures: Pictures) -> None:
+    def __init__(self, store: kvstore.Client, catalogue: Catalogue, pictures: Pictures) -> None:
+        self._store = store
         self._catalogue = catalogue
-        self._search = search
         self._pictures = pictures
 
-    @get("/v1/products", {200: Page[ProductBody]})
-    async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
-        """List and search products
+    @post("/v1/catalogue/products", {201: ProductBody}, access=Access.STAFF, idempotent=True, problems=_OF_WRITES)
+    async def create_product(self, call: Call, body: ProductInput) -> Answer:
+        """Create a product with its variants"""
 
-        Ordered by SKU, or with `q` by the words that were found. A page may have fewer products than `limit`, or none,
-        though more follow: the search reads a limited number of products for each page. Continue while there is a
-        `next_cursor`.
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            write = await self._catalogue.prepare(body, None, call.staff)
+
+            def refused(refusal: kvstore.Refused) -> Problem:
+                problem = refusal_of(write, refusal)
+                if not isinstance(problem, Problem):
+                    raise problem
+                return problem
+
+            shown = encode(await self._body(write.product, is_staff=True))
+            answer = Answer(201, shown, f"/v1/catalogue/products/{write.product.id}")
+            return Attempt(answer, write.compare, write.operations, refused=refused, change=write.change)
+
+        return await call.command.run(self._store, prepare)
+
+    @get("/v1/catalogue/products/{id}", {200: ProductBody})
+    async def read_product(self, call: Call, id: Id) -> web.Response:
+        """Read a product with its variants
+
+        Only staff can read a product that is not for sale. Use the ETag with `If-Match` when you change the product.
+        It does not change with the stock, so `If-None-Match` has no effect.
         """
-        page = await self._search.page(query, is_staff=_is_staff(call))
-        pictures = await self._pictures.hashes(product.sku for product in page.data)
-        return json_response(encode(page.showing(map(product_body, page.data, pictures))))
+        return await self._response(call, await self._catalogue.product(id), str(id))
 
-    @put("/v1/products/{sku}", {200: ProductBody, 201: ProductBody}, access=Access.STAFF, condition=Condition.OFFERED)
-    async def put_product(self, call: Call, sku: Sku, body: ProductInput) -> web.Response:
-        """Create or replace a product
-
-        Fields that are left out get their default values. A product cannot be deleted, because orders refer to it. To
-        archive it, set `is_active` to false. A SKU is the same in capitals and small letters: `Mug-1` and `mug-1` are
-        one product. It is shown as it was typed first. The product keeps its picture.
-        """
-        check = partial(check_match, call.request)
-        written = await self._catalogue.put(product_of(sku, body, now_ms()), check, call.staff)
-        stored = written.stored
-        response = json_response(encode(product_body(stored.product, written.picture)), 201 if written.is_new else 200)
-        response.headers["ETag"] = etag(stored.revision)
-        if written.is_new:
-            response.headers["Location"] = f"/v1/products/{stored.product.sku}"
-        return response
-
-    @get("/v1/products/{sku}", {200: ProductBody, 304: None})
-    async def read_product(self, call: Call, sku: Sku) -> web.Response:
-        """Read a product
-
-        Only staff can read an archived product.
-        """
-        stored = await _visible(self._catalogue, call, sku)
-        # The picture is read second. Otherwise a client could keep an old picture under the newest ETag.
-        (picture,) = await self._pictures.hashes([stored.product.sku])
-        return tagged_response(call.request, encode(product_body(stored.product, picture)), stored.revision)
-
-
-class PictureApi:
-    def __init__(self, pictures: Pictures) -> None:
-        self._pictures = pictures
+    @get("/v1/catalogue/handles/{handle}", {200: ProductBody})
+    async def find_product(self, call: Call, handle: Handle) -> web.Response:
+        """Read a product by its handle"""
+        return await self._response(call, await self._catalogue.by_handle(handle), handle)
 
     @put(
-        "/v1/products/{sku}/picture",
+        "/v1/catalogue/products/{id}",
+        {200: ProductBody},
+        access=Access.STAFF,
+        condition=Condition.OFFERED,
+        problems=_OF_WRITES,
+    )
+    async def replace_product(self, call: Call, id: Id, body: ProductInput) -> web.Response:
+        """Replace a product with its variants
+
+        A product cannot be deleted, because orders refer to it. To archive it, set `is_active` to false. If a variant
+        is left out, it is no longer sold. Its SKU keeps its stock and its orders, and any product may take the SKU.
+        """
+
+        async def prepare() -> ProductWrite:
+            before = await self._catalogue.product(id)
+            if before is None:
+                raise no_product(str(id))
+            check_match(call.request, before.revision)
+            return await self._catalogue.prepare(body, before, call.staff)
+
+        return await self._response(call, await self._catalogue.change(prepare, call.staff), str(id))
+
+    @post(
+        "/v1/catalogue/products/{id}/pictures",
         {200: ProductBody},
         access=Access.STAFF,
         upload=Upload(("image/jpeg", "image/png", _WEBP), PICTURE_BYTES_MAX),
-        problems=("invalid_picture",),
+        problems=("invalid_picture", "product_too_large"),
     )
-    async def put_picture(self, call: Call, sku: Sku, body: bytes) -> web.Response:
-        """Set the picture of a product
+    async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
+        """Add a picture to a product
 
         The body is a JPEG, PNG or WebP file with at most 25 million pixels. The shop keeps only its pixels, in two
-        sizes. Transparent parts become white. Of an animation, the first frame is kept. The product gets a new ETag.
+        sizes. Transparent parts become white. Of an animation, the first frame is kept. The picture comes last, unless
+        the product has it already. To sort or remove pictures, replace the product.
         """
-        product, picture = await self._pictures.put(sku, body, call.staff)
-        return json_response(encode(product_body(product, picture)))
+        return await self._response(call, await self._pictures.add(id, body, call.staff), str(id))
 
-    @delete("/v1/products/{sku}/picture", {200: ProductBody}, access=Access.STAFF)
-    async def delete_picture(self, call: Call, sku: Sku) -> web.Response:
-        """Remove the picture of a product"""
-        return json_response(encode(product_body(await self._pictures.delete(sku, call.staff), "")))
+    @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP)})
+    async def read_picture(self, call: Call, hash: PictureHash, size: Size) -> web.Response:
+        """Read a picture
 
-    @get("/v1/products/{sku}/picture/{size}", {200: Media(_WEBP), 304: None})
-    async def read_picture(self, call: Call, sku: Sku, size: Size, query: PictureQuery) -> web.Response:
-        """Read the picture of a product
-
-        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. The answer is always the present picture. If
-        `v` is its hash, caches may keep the answer for a year. Only staff can read the picture of an archived product.
+        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. A picture never changes, so caches may keep
+        it. Everybody who knows its hash can read it.
         """
-        shown = await self._pictures.shown(sku)
-        if shown is None or not (shown.is_active or _is_staff(call)):
-            raise Problem("not_found", f"There is no picture of a product {sku!r}")
-        caching = "private, no-cache" if not shown.is_active else _FOR_EVER if query.v == shown.hash else "no-cache"
-        headers = {"ETag": etag(shown.revision), "Cache-Control": caching}
-        if client_has(call.request, headers["ETag"]):
-            return web.Response(status=304, headers=headers)
-        return web.Response(body=await self._pictures.file(shown, size), content_type=_WEBP, headers=headers)
+        file = await self._pictures.file(hash, size)
+        if file is None:
+            raise Problem("not_found", "There is no such picture")
+        return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _FOR_EVER})
+
+    async def _response(self, call: Call, stored: StoredProduct | None, name: str) -> web.Response:
+        """Return the product with its ETag, if the caller may see it. Raises `Problem` `not_found`."""
+        is_staff = is_from_staff(call)
+        if stored is None or not (is_staff or _is_for_sale(stored.product)):
+            raise no_product(name)
+        response = json_response(encode(await self._body(stored.product, is_staff=is_staff)))
+        response.headers["ETag"] = etag(stored.revision)
+        return response
+
+    async def _body(self, product: Product, *, is_staff: bool) -> ProductBody:
+        shown = [one for one in product.variants if one.is_active or is_staff]
+        levels = await read_keys(self._store, (on_hand_key(one.sku) for one in shown))
+        variants = tuple(
+            body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
+            for one, level in zip(shown, levels, strict=True)
+        )
+        pictures = tuple(body_of(PictureBody, one) for one in product.pictures)
+        categories = await _categories_of(self._catalogue, product)
+        return body_of(ProductBody, product, categories=categories, pictures=pictures, variants=variants)
+
+
+class SkuApi:
+    def __init__(self, catalogue: Catalogue, search: ProductSearch) -> None:
+        self._catalogue = catalogue
+        self._search = search
+
+    @get("/v1/products", {200: Page[SkuBody]})
+    async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
+        """List products"""
+        page = await self._search.page(query, is_staff=is_from_staff(call))
+        return json_response(encode(page.showing([await self._body(one, one.variants[0].sku) for one in page.data])))
+
+    @put(
+        "/v1/products/{sku}",
+        {200: SkuBody, 201: SkuBody},
+        access=Access.STAFF,
+        condition=Condition.OFFERED,
+        problems=("product_has_options", "too_many_categories", *_OF_WRITES),
+    )
+    async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
+        """Create or replace a product that has no options
+
+        Fields that are left out get their default values. What this body has no field for stays, such as pictures and
+        tags. If the shop has `Mug-1`, then `mug-1` names the same product.
+        """
+        is_new = False
+
+        async def prepare() -> ProductWrite:
+            nonlocal is_new
+            own, same_spellings = await self._catalogue.spelling(sku)
+            before = await self._catalogue.by_sku(own)
+            check_match(call.request, before.revision if before else 0)
+            is_new = before is None
+            given = await self._whole(call, own, body, before.product if before else None)
+            write = await self._catalogue.prepare(given, before, call.staff)
+            write.compare.append(same_spellings)
+            return write
+
+        stored = await self._catalogue.change(prepare, call.staff)
+        shown = await self._body(stored.product, stored.product.variants[0].sku)
+        response = json_response(encode(shown), 201 if is_new else 200)
+        response.headers["ETag"] = etag(stored.revision)
+        if is_new:
+            response.headers["Location"] = f"/v1/products/{escaped(shown.sku)}"
+        return response
+
+    @get("/v1/products/{sku}", {200: SkuBody, 304: None})
+    async def read_sku(self, call: Call, sku: Sku) -> web.Response:
+        """Read a variant by its SKU
+
+        Only staff can read one that is not for sale.
+        """
+        sku = await self._catalogue.canonical_sku(sku)
+        stored = await self._catalogue.by_sku(sku)
+        shown = None if stored is None else await self._body(stored.product, sku)
+        if stored is None or shown is None or not (shown.is_active or is_from_staff(call)):
+            raise no_product(sku)
+        return tagged_response(call.request, encode(shown), stored.revision)
+
+    async def _whole(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
+        """Return the product `before` with the fields of `body`. Raises `Problem` `product_has_options`."""
+        if before is not None and before.options:
+            raise Problem("product_has_options", f"Change it at /v1/catalogue/products/{before.id}")
+        held = await _categories_of(self._catalogue, before) if before else ()
+        category_ids = tuple(one.id for one in held)
+        if not body.category.strip():
+            category_ids = ()
+        elif not held or held[0].name != body.category:
+            category_ids = (await self._catalogue.categories.ensure([body.category], call.staff),)
+        given = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
+        own = {name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")}
+        shared = {name: getattr(body, name) for name in ("name", "currency", "description", "is_active")}
+        variant = replace(given.variants[0], is_active=True, **own)
+        return replace(given, variants=(variant,), category_ids=category_ids, **shared)
+
+    async def _body(self, product: Product, sku: str) -> SkuBody:
+        item = item_of(product, next(one for one in product.variants if one.sku == sku))
+        categories = await _categories_of(self._catalogue, product)
+        own = (
+            "sku",
+            "product_id",
+            "name",
+            "price",
+            "tax_class",
+            "is_active",
+            "is_counted",
+            "customer_limit",
+            "picture",
+        )
+        fields = {name: getattr(item, name) for name in (*own, "weight_g")}
+        return body_of(SkuBody, product, category=categories[0].name if categories else "", **fields)
 
 
 class CategoryApi:
@@ -207,95 +299,47 @@ class CategoryApi:
         self._categories = categories
 
     @get("/v1/categories", {200: Page[CategoryBody]})
-    async def list_categories(self, call: Call, query: PageQuery) -> web.Response:
+    async def list_categories(self, call: Call) -> web.Response:
         """List the categories
 
-        Each page is sorted by name. Customers see the categories that have an active product. A change may take 5
-        seconds to show. If thousands of products are archived, a page may have fewer categories than `limit`, though
-        more follow. Continue while there is a `next_cursor`.
+        The whole tree is one page. It is sorted by name, and each category comes before those below it.
         """
-        page = await self._categories.page(query, is_staff=_is_staff(call))
-        return json_response(encode(page.showing(map(CategoryBody, page.data))))
+        tree = await self._categories.tree()
+        return json_response(encode(Page(list(tree.bodies(list(tree.in_order()))), False, None)))
 
+    @post("/v1/categories", {201: CategoryBody}, access=Access.STAFF, idempotent=True, problems=_OF_TREE)
+    async def create_category(self, call: Call, body: CategoryInput) -> Answer:
+        """Create a category"""
+        return await self._categories.create(call.command, body.name, body.parent_id)
 
-class StockApi:
-    def __init__(self, catalogue: Catalogue) -> None:
-        self._catalogue = catalogue
+    @put("/v1/categories/{id}", {200: CategoryBody}, access=Access.STAFF, problems=_OF_TREE)
+    async def replace_category(self, call: Call, id: Id, body: CategoryInput) -> web.Response:
+        """Rename or move a category
 
-    @post(
-        "/v1/products/{sku}/stock",
-        {201: AdjustmentBody},
-        access=Access.STAFF,
-        idempotent=True,
-        problems=("insufficient_stock", "stock_too_large"),
-    )
-    async def adjust_stock(self, call: Call, sku: Sku, body: AdjustmentInput) -> Answer:
-        """Adjust the stock of a product"""
-        if body.delta == 0:
-            raise field_problem("/delta", "invalid_value", "An adjustment by 0 changes nothing")
-        sku = await self._catalogue.canonical_sku(sku)
-        return await self._catalogue.adjust(call.command, sku, body.delta, body.reason, call.caller.user_id)
-
-    @get("/v1/products/{sku}/stock", {200: (StockBody, AvailabilityBody), 304: None})
-    async def read_stock(self, call: Call, sku: Sku) -> web.Response:
-        """Read the stock of a product
-
-        Customers see how many pieces can be sold. Staff also see how many pieces orders hold, and get another ETag.
+        Its products, and the categories below it, go with it.
         """
-        is_staff = _is_staff(call)
-        sku = await self._catalogue.canonical_sku(sku)
-        level = await self._catalogue.stock(sku)
-        if level is None or not (level.is_active or is_staff):
-            raise no_product(sku)
-        revisions = level.revisions if is_staff else level.revisions[:1]
-        return tagged_response(call.request, encode(_stock_body(sku, level, is_staff)), *revisions)
+        category = Category(id, body.name, body.parent_id)
+        tree = await self._categories.change(id, category, call.staff)
+        return json_response(encode(tree.body(category)))
 
-    @get("/v1/stock", {200: (list[StockBody], list[AvailabilityBody])})
-    async def list_stock(self, call: Call, query: StockQuery) -> web.Response:
-        """Read the stock of several products
+    @delete("/v1/categories/{id}", {204: None}, access=Access.STAFF, problems=("category_not_empty",))
+    async def delete_category(self, call: Call, id: Id) -> web.Response:
+        """Delete a category
 
-        The list has the order of `skus`, and each product once. It leaves out unknown SKUs. For customers, it also
-        leaves out archived products.
+        Its products stay in the shop, and in their other categories.
         """
-        is_staff = _is_staff(call)
-        levels = await self._catalogue.stocks(query.skus.split(",") if query.skus else ())
-        shown = [_stock_body(sku, level, is_staff) for sku, level in levels.items() if level.is_active or is_staff]
-        return json_response(encode(shown))
-
-    @get("/v1/products/{sku}/stock/adjustments", {200: Page[AdjustmentBody]}, access=Access.STAFF)
-    async def list_adjustments(self, call: Call, sku: Sku, query: PageQuery) -> web.Response:
-        """List the stock adjustments of a product
-
-        Newest first. The list does not have the pieces that orders take and give back.
-        """
-        page = await self._catalogue.adjustments(await self._catalogue.canonical_sku(sku), query)
-        if page is None:
-            raise no_product(sku)
-        return json_response(encode(page))
+        await self._categories.change(id, None, call.staff)
+        return web.Response(status=204)
 
 
-def product_of(sku: str, given: ProductInput, at_ms: int) -> Product:
-    """Return the record of a product that is created at this moment, in milliseconds since 1970."""
-    return Product(updated_ms=at_ms, created_ms=at_ms, sku=sku, **msgspec.structs.asdict(given))
+async def _categories_of(catalogue: Catalogue, product: Product) -> tuple[CategoryBody, ...]:
+    return (await catalogue.categories.tree()).bodies(product.category_ids) if product.category_ids else ()
 
 
-def product_body(product: Product, picture: str) -> ProductBody:
-    return body_of(ProductBody, product, created_at=timestamp(product.created_ms), picture=picture)
+def _is_for_sale(product: Product) -> bool:
+    return product.is_active and any(one.is_active for one in product.variants)
 
 
-def _stock_body(sku: str, level: StockLevel, is_staff: bool) -> StockBody | AvailabilityBody:
-    if is_staff:
-        return StockBody(sku, level.on_hand, level.reserved, level.allocated)
-    return AvailabilityBody(sku, level.on_hand)
-
-
-async def _visible(catalogue: Catalogue, call: Call, sku: str) -> StoredProduct:
-    """Return the product, if the caller may see it. Raises `Problem` `not_found`."""
-    stored = await catalogue.read(sku)
-    if stored is None or not (stored.product.is_active or _is_staff(call)):
-        raise no_product(sku)
-    return stored
-
-
-def _is_staff(call: Call) -> bool:
+def is_from_staff(call: Call) -> bool:
+    """Return whether a request that anybody may send comes from staff."""
     return call.caller_if_any is not None and call.caller_if_any.is_staff

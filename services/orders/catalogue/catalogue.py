@@ -1,9 +1,9 @@
-"""The catalogue: it reads and writes products and their stock, and caches product records for placing orders.
+"""The catalogue: it reads and writes products and their stock, and caches items for placing orders.
 
-`records.py` describes the records, `indexes.py` the indexes, and `search.py` makes lists of products.
+`records.py` describes the records, `inputs.py` has the rules of a product, and `writes.py` its transaction.
 
 The cache may be stale, and that does no harm. The transaction that uses a cached record compares its revision. If the
-record has changed, the transaction fails, and the caller reads the product again.
+record has changed, the transaction fails, and the caller reads the item again.
 
 Stock is never cached and never compared. It changes only by `Add`, so two customers who buy the same product do not
 make each other's transactions fail.
@@ -14,58 +14,57 @@ transaction writes it into the audit log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-import msgspec
 from cachetools import FIFOCache
 from msgspec import Struct
+from msgspec.structs import replace
 
 import kvstore
+from services.contracts import events
 from services.contracts.catalogue import AdjustmentBody
-from services.contracts.currencies import MINOR_DIGITS
-from services.orders.catalogue.indexes import product_operations, spellings_of
+from services.orders.catalogue.categories import PUT_ATTEMPTS, Categories
+from services.orders.catalogue.inputs import ProductInput, product_of
 from services.orders.catalogue.records import (
     STOCK_MAX,
     Adjustment,
+    Item,
     Product,
     adjustment_key,
     adjustments_of,
     allocated_key,
     decode_adjustment,
+    decode_item,
     decode_product,
-    hash_in,
+    handle_key,
+    item_key,
     on_hand_key,
-    picture_hash_key,
+    picture_file_key,
     product_key,
     reserved_key,
+    sku_in,
+    spellings_of,
 )
-from services.orders.order.public_events import EVENT_LOG, stock_changed
+from services.orders.catalogue.resizing import Picture
+from services.orders.catalogue.writes import NOTHING, ProductWrite, StoredProduct, adjustment_operations, product_write
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
+from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import body_of, encode, read_keys, read_ranges, record_of, revision_of
+from services.shared.store.records import body_of, encode, read_keys, read_ranges
 from services.shared.web.paging import Page, PageQuery, page_of
 
-_CACHED_MAX: Final = 10_000  # about 10 MB; fewer products than that are bought often
-# An attempt fails only if somebody else changed the same product. If 16 fail in a row, something writes it in a loop.
-PUT_ATTEMPTS: Final = 16
-# The fields whose changes are in the audit log.
-_RECORDED: Final = (
-    "name", "price", "currency", "description", "category", "is_active", "customer_limit", "changed_by", "tax_class",
-    "weight_g",
-)  # fmt: skip
+_CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
+_NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id
 
 
-class StoredProduct(Struct, frozen=True):
-    """A product record, with the keys and the comparison that an order of it needs. They are made once for
-    each record, and not for each order. In the cache the product has no description: no order needs it, and it would
-    take most of the memory. `stock_margin` is explained in `orders/checkout/unpaid_limits.py`."""
+class StoredItem(Struct, frozen=True):
+    """An item, with the keys and the comparison that an order of it needs. They are made once for each record, and not
+    for each order. `stock_margin` is explained in `orders/checkout/unpaid_limits.py`."""
 
-    product: Product
-    revision: int
+    item: Item
     on_hand_key: bytes
     reserved_key: bytes
     unchanged: kvstore.Compare
@@ -73,223 +72,271 @@ class StoredProduct(Struct, frozen=True):
 
 
 class StockLevel(Struct, frozen=True):
-    """The stock of a product. `is_active` says whether the product is for sale. `revisions` are the revisions of the
-    three numbers, in the same order."""
+    """The stock of an item. `revisions` are those of the item and of the three numbers, in this order."""
 
+    item: Item
     on_hand: int
     reserved: int
     allocated: int
-    is_active: bool
     revisions: tuple[int, ...]
 
-
-class Written(Struct, frozen=True):
-    """A product that was just written, whether it is new, and the hash of its picture if it has one."""
-
-    stored: StoredProduct
-    is_new: bool
-    picture: str
+    @property
+    def available(self) -> int | None:
+        """How many pieces can be sold, or None if the stock is not counted."""
+        return self.on_hand if self.item.is_counted else None
 
 
 class Catalogue:
-    """One per process. `changes` counts how often the process has tried to write a product."""
+    """One per process. In all methods, `by` is None for a command of the operator, which is not in the audit log."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._audit = AuditLog(store, Service.ORDERS)
-        self._cached: FIFOCache[str, StoredProduct] = FIFOCache(_CACHED_MAX)
-        self._spellings: FIFOCache[str, str] = FIFOCache(_CACHED_MAX)
+        self._cached: FIFOCache[str, StoredItem] = FIFOCache(_CACHED_MAX)
         self._ids = Ids()
-        self.changes = 0
+        self.categories = Categories(store)
 
-    # --- products -----------------------------------------------------------------------------------------------------
+    # --- reading products ---------------------------------------------------------------------------------------------
 
-    async def put(self, product: Product, check: Callable[[int], None], by: StaffRequest) -> Written:
-        """Create or replace a product and its index entries. It keeps its picture.
+    async def product(self, product_id: int) -> StoredProduct | None:
+        """Return the product as it is now, or None if there is no such product."""
+        record = await self._store.get(product_key(product_id))
+        return None if record is None else StoredProduct(decode_product(record.value), record.mod_revision)
 
-        `check` is called with the revision of the present record, or 0 if there is none. It may raise, and only this
-        revision is replaced. The SKU keeps the spelling in which it was typed first, and the product keeps its time of
-        creation. Raises `Problem`: `invalid_body`, `contended`, `invalid_token`."""
-        found: kvstore.Record | None = None
-        product = msgspec.structs.replace(product, changed_by=by.user_id)
-        for _ in range(PUT_ATTEMPTS):
-            if found is None:  # the SKU may exist with other capitals, perhaps only since the last attempt
-                product = msgspec.structs.replace(product, sku=await self.canonical_sku(product.sku))
-                found = await self._store.get(product_key(product.sku))
-            key = product_key(product.sku)
-            revision = revision_of(found)
-            check(revision)
-            before = decode_product(found.value) if found is not None else None
-            if product.currency not in MINOR_DIGITS and (before is None or before.currency != product.currency):
-                raise field_problem("/currency", "invalid_value", f"ISO 4217 has no currency {product.currency} today")
-            compare = [*by.signed_in, kvstore.unchanged(key, revision)]
-            if before is not None:
-                product = msgspec.structs.replace(product, created_ms=before.created_ms)
-            else:
-                # The key of this spelling may be in the index: it is left there if somebody deletes a product by hand.
-                compare += no_other_key(spellings_of(product.sku), product.sku)
-            was, now_is = difference(before, product, _RECORDED)
-            entry = await self._audit.puts_by(by, Change(target=target_of(product.sku), before=was, after=now_is))
-            operations = [*product_operations(product, before), *entry, kvstore.Range(picture_hash_key(product.sku))]
-            try:
-                result = await self._store.txn(compare, operations, [*by.marks, kvstore.Range(key)])
-            finally:  # a write without an answer may also have taken effect
-                self.changes += 1
-            if result.succeeded:
-                picture = hash_in(record_of(result.ranges[0]))
-                return Written(self._keep(product, result.revision), before is None, picture)
-            [newer] = by.check(result.ranges)
-            found = record_of(newer)
-        raise Problem("contended", "Somebody else kept changing the product: try again")
+    async def by_handle(self, handle: str) -> StoredProduct | None:
+        """Return the product with this handle, or None."""
+        record = await self._store.get(handle_key(handle))
+        return None if record is None else await self.product(int(record.value))
 
-    async def read(self, sku: str) -> StoredProduct | None:
-        """Return the product as it is now, with all its fields, or None if there is no such product."""
-        record = await self._store.get(product_key(sku))
-        if record is None:
-            self._cached.pop(sku, None)
-            canonical = await self.canonical_sku(sku)
-            return None if canonical == sku else await self.read(canonical)
-        return self._keep(decode_product(record.value), record.mod_revision)
+    async def by_sku(self, sku: str) -> StoredProduct | None:
+        """Return the product that has a variant with exactly this SKU, or None."""
+        record = await self._store.get(item_key(sku))
+        stored = None if record is None else await self.product(decode_item(record.value).product_id)
+        return stored if stored is not None and any(one.sku == sku for one in stored.product.variants) else None
 
     async def canonical_sku(self, sku: str) -> str:
-        """Return the SKU as the shop typed it first. `sku` may have other capitals. If there is no such product, return
-        `sku` itself."""
-        return sku if sku in self._cached else (await self.canonical_skus([sku]))[0]
+        """Return the SKU as the shop has it. If the shop lacks `sku`, but has exactly one that differs only in its
+        capitals, return that one. Otherwise return `sku` itself."""
+        return (await self.canonical_skus([sku]))[0]
 
     async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
-        """Return the `canonical_sku` of each of at most 500 SKUs. It is at most one read of the store."""
-        known = {sku: sku if sku in self._cached else self._spellings.get(sku, "") for sku in skus}
-        unknown = [sku for sku, canonical in known.items() if not canonical]
-        reads: list[kvstore.Range] = []
-        for sku in unknown:
-            others = spellings_of(sku)
-            reads.append(kvstore.Range(product_key(sku), keys_only=True))
-            reads.append(kvstore.Range(others, kvstore.prefix_end(others), limit=1, keys_only=True))
-        found = await read_ranges(self._store, reads)
-        for sku, exact, alike in zip(unknown, found[::2], found[1::2], strict=True):
-            if exact or alike:  # products are never deleted, so this stays true
-                known[sku] = self._spellings[sku] = sku if exact else alike[0].key.rpartition(b"/")[2].decode()
-        return [known[sku] or sku for sku in skus]
+        """Return the `canonical_sku` of each of at most 1,000 SKUs. It is at most one read of the store."""
+        unknown = [sku for sku in skus if sku not in self._cached]
+        prefixes = map(spellings_of, unknown)
+        reads = [kvstore.Range(one, kvstore.prefix_end(one), limit=2, keys_only=True) for one in prefixes]
+        found = zip(unknown, await read_ranges(self._store, reads), strict=True)
+        spelt = {sku: sku_in(alike[0].key.rpartition(b"/")[2]) for sku, alike in found if len(alike) == 1}
+        return [spelt.get(sku, sku) for sku in skus]
 
-    def cached(self, sku: str) -> StoredProduct | None:
-        """Return the product from the cache, perhaps stale, or None if it is not cached."""
+    async def spelling(self, sku: str) -> tuple[str, kvstore.Compare]:
+        """Return the `canonical_sku`, and a comparison that fails if the shop gets another spelling of it meanwhile."""
+        start = spellings_of(sku)
+        end = kvstore.prefix_end(start)
+        found = await self._store.range(start, end, limit=2, keys_only=True)
+        own = sku_in(found.records[0].key.removeprefix(start)) if found.count == 1 else sku
+        return own, kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, found.count, end)
+
+    # --- writing products ---------------------------------------------------------------------------------------------
+
+    async def save(
+        self,
+        given: ProductInput,
+        before: StoredProduct | None,
+        by: StaffRequest | None,
+        *,
+        stock: Mapping[str, int] = NOTHING,
+        reason: str = "",
+    ) -> StoredProduct:
+        """Create a product, or replace `before`, in one transaction. This is `prepare` and then `commit`."""
+        return await self.commit(await self.prepare(given, before, by, stock=stock, reason=reason), by)
+
+    async def prepare(
+        self,
+        given: ProductInput,
+        before: StoredProduct | None,
+        by: StaffRequest | None,
+        *,
+        stock: Mapping[str, int] = NOTHING,
+        reason: str = "",
+        files: Sequence[Picture] = (),
+    ) -> ProductWrite:
+        """Check a product, and return the transaction that writes it. This changes nothing. `stock` is added to the
+        stock on hand, by SKU, with this `reason`. `files` are pictures that the store may lack. Raises `Problem`:
+        `invalid_body`, `handle_taken`, `sku_taken`, `product_too_large`."""
+        old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
+        product = product_of(given, old, self._ids.next(), now, user_id)
+        assert stock.keys() <= {one.sku for one in product.variants}
+        if old is None or old.handle != product.handle:
+            product = replace(product, handle=await self._free_handle(product, is_chosen=bool(given.handle)))
+        await self._check_pictures(product, old, files)
+        added = [
+            Adjustment(self._ids.next(), sku, delta, reason, user_id, now) for sku, delta in stock.items() if delta
+        ]
+        removed = await self._removed_items(product, old)
+        return product_write(product, before, adjustments=added, files=files, removed=removed)
+
+    async def commit(self, write: ProductWrite, by: StaffRequest | None) -> StoredProduct:
+        """Carry out a write, and return the product. Raises `Problem`: `contended` if something has changed
+        meanwhile, `product_too_large`, `insufficient_stock`, `stock_too_large`, `invalid_token`."""
+        if not write.operations:
+            return StoredProduct(write.product, write.revision)
+        compare, operations = write.compare, write.operations
+        if by is not None:
+            compare = [*compare, *by.signed_in]
+            operations = [*operations, *await self._audit.puts_by(by, write.change)]
+        read = kvstore.Range(product_key(write.product.id), keys_only=True)  # for its revision, if only stock changes
+        try:
+            result = await self._store.txn(compare, [*operations, read], by.marks if by is not None else ())
+        except kvstore.Refused as refusal:
+            raise refusal_of(write, refusal) from None
+        if not result.succeeded:
+            if by is not None:
+                by.check(result.ranges)
+            raise _contended()
+        self.forget(one.sku for one in write.product.variants)
+        return StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
+
+    async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], by: StaffRequest | None) -> StoredProduct:
+        """Commit the write that `prepare` returns. If somebody else was faster, call `prepare` again, which has to read
+        the product again. Raises `Problem`: those of `prepare` and `commit`."""
+        for _ in range(PUT_ATTEMPTS):
+            write = await prepare()
+            try:
+                return await self.commit(write, by)
+            except Problem as problem:
+                if problem.code != "contended":
+                    raise
+        raise _contended()
+
+    async def _free_handle(self, product: Product, *, is_chosen: bool) -> str:
+        """Return the product's handle if it is free. If staff have not chosen it, a number may make it free."""
+        numbers = () if is_chosen else (*range(2, _NUMBERED_MAX + 1), product.id)
+        handles = [product.handle, *(f"{product.handle}-{number}" for number in numbers)]
+        for handle, record in zip(handles, await read_keys(self._store, map(handle_key, handles)), strict=True):
+            if record is None or int(record.value) == product.id:  # if it is its own, the product was read too early
+                return handle
+        detail = f"Another product has the handle {product.handle}"
+        raise field_problem("/handle", "handle_taken", detail, problem="handle_taken")
+
+    async def _removed_items(self, product: Product, old: Product | None) -> dict[str, int]:
+        """Return the revisions of the items that the product takes over. Raises `Problem` `sku_taken`."""
+        held = {one.sku for one in old.variants} if old else set()
+        new = {one.sku: at for at, one in enumerate(product.variants) if one.sku not in held}
+        revisions = {}
+        for record in filter(None, await read_keys(self._store, map(item_key, new))):
+            item = decode_item(record.value)
+            if not item.is_removed and item.product_id != product.id:
+                detail = f"The SKU {item.sku} belongs to another product: {item.name}"
+                raise field_problem(f"/variants/{new[item.sku]}/sku", "sku_taken", detail, problem="sku_taken")
+            revisions[item.sku] = record.mod_revision
+        return revisions
+
+    async def _check_pictures(self, product: Product, old: Product | None, files: Sequence[Picture]) -> None:
+        known = {one.hash for one in files} | {one.hash for one in (old.pictures if old else ())}
+        new = {one.hash: at for at, one in enumerate(product.pictures) if one.hash not in known}
+        reads = [kvstore.Range(picture_file_key(name, "small"), keys_only=True) for name in new]
+        for at, found in zip(new.values(), await read_ranges(self._store, reads), strict=True):
+            if not found:
+                raise field_problem(f"/pictures/{at}/hash", "invalid_value", "The shop has no such picture: upload it")
+
+    # --- the cache of items -------------------------------------------------------------------------------------------
+
+    def cached(self, sku: str) -> StoredItem | None:
+        """Return the item from the cache, perhaps stale, or None if it is not cached."""
         return self._cached.get(sku)
 
     def forget(self, skus: Iterable[str]) -> None:
-        """Remove products from the cache."""
+        """Remove items from the cache."""
         for sku in skus:
             self._cached.pop(sku, None)
 
     async def load(self, skus: list[str]) -> None:
-        """Read products into the cache, in one round trip. A product that does not exist is not in the cache then."""
-        for sku, record in zip(skus, await read_keys(self._store, map(product_key, skus)), strict=True):
-            self.learn(sku, record)
-
-    def learn(self, sku: str, record: kvstore.Record | None) -> None:
-        """Update the cache with the product's record, or with None if there is none."""
-        if record is not None:
-            self._keep(decode_product(record.value), record.mod_revision)
-        else:
-            self._cached.pop(sku, None)
+        """Read items into the cache, in one round trip. An item that does not exist is not in the cache then."""
+        for sku, record in zip(skus, await read_keys(self._store, map(item_key, skus)), strict=True):
+            if record is None:
+                self._cached.pop(sku, None)
+                continue
+            item, before = decode_item(record.value), self._cached.get(sku)
+            if item.customer_limit:
+                stock_margin = 0
+            elif not item.is_counted:
+                stock_margin = STOCK_MAX  # it is never scarce
+            else:
+                stock_margin = before.stock_margin if before is not None and before.item.is_counted else 0
+            unchanged = kvstore.unchanged(record.key, record.mod_revision)
+            self._cached[sku] = StoredItem(item, on_hand_key(sku), reserved_key(sku), unchanged, stock_margin)
 
     def learn_stock_margin(self, sku: str, stock_margin: int) -> None:
-        """Update `stock_margin` of a cached product."""
+        """Update `stock_margin` of a cached item."""
         stored = self._cached.get(sku)
-        if stored is not None and stored.stock_margin != stock_margin:
-            self._cached[sku] = msgspec.structs.replace(stored, stock_margin=stock_margin)
-
-    def _keep(self, product: Product, revision: int) -> StoredProduct:
-        """Put the product into the cache, without its description. Return it with all its fields."""
-        key, before = product_key(product.sku), self._cached.get(product.sku)
-        stored = StoredProduct(
-            product,
-            revision,
-            on_hand_key(product.sku),
-            reserved_key(product.sku),
-            kvstore.unchanged(key, revision),
-            0 if before is None or product.customer_limit else before.stock_margin,
-        )
-        kept = msgspec.structs.replace(product, description="") if product.description else product
-        self._cached[product.sku] = msgspec.structs.replace(stored, product=kept)
-        return stored
+        if stored is not None and stored.stock_margin != stock_margin and stored.item.is_counted:
+            self._cached[sku] = replace(stored, stock_margin=stock_margin)
 
     # --- stock --------------------------------------------------------------------------------------------------------
 
     async def stock(self, sku: str) -> StockLevel | None:
-        """Return the stock of a product, or None if there is no such product."""
+        """Return the stock of an item, or None if there is no such item."""
         return (await self.stocks([sku])).get(sku)
 
     async def stocks(self, skus: Sequence[str]) -> dict[str, StockLevel]:
-        """Return the stock of those products that exist, by SKU and in the given order. It is one read of the store."""
-        kinds = (product_key, on_hand_key, reserved_key, allocated_key)
+        """Return the stock of those items that exist, by SKU and in the given order. It is one read of the store, for
+        at most 250 SKUs."""
+        kinds = (item_key, on_hand_key, reserved_key, allocated_key)
         records = await read_keys(self._store, (key_of(sku) for sku in skus for key_of in kinds))
         levels = {}
         for at, sku in enumerate(skus):
-            product, *numbers = records[at * len(kinds) : (at + 1) * len(kinds)]
-            if product is not None:
+            item, *numbers = own = records[at * len(kinds) : (at + 1) * len(kinds)]
+            if item is not None:
                 on_hand, reserved, allocated = (int(number.value) if number else 0 for number in numbers)
-                is_active = decode_product(product.value).is_active
-                levels[sku] = StockLevel(on_hand, reserved, allocated, is_active, tuple(map(revision_of, numbers)))
+                revisions = tuple(record.mod_revision if record else 0 for record in own)
+                levels[sku] = StockLevel(decode_item(item.value), on_hand, reserved, allocated, revisions)
         return levels
 
     async def adjust(self, command: IdempotentRequest, sku: str, delta: int, reason: str, user_id: int) -> Answer:
         """Add `delta` to the stock on hand, and write down why. Raises `Problem`: `not_found`, `insufficient_stock`,
         `stock_too_large`."""
-        key = product_key(sku)
 
         def refused(refusal: kvstore.Refused) -> Problem:
             if refusal.code != "out_of_range":
                 raise refusal
             return _out_of_range(sku, delta)
 
-        async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-            if found and not found[0].records:
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            record = await self._store.get(item_key(sku))
+            if record is None:
                 raise no_product(sku)
             adjustment = Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms())
+            target = events.product(decode_item(record.value).product_id)
             return Attempt(
                 Answer(201, encode(body_of(AdjustmentBody, adjustment))),
-                compare=[
-                    kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),
-                    kvstore.absent(adjustment_key(sku, adjustment.id)),
-                ],
+                compare=[kvstore.absent(adjustment_key(sku, adjustment.id))],
                 success=adjustment_operations(adjustment),
-                reads=[kvstore.Range(key)],
                 refused=refused,
-                change=Change(target=target_of(sku), after={"adjustment": adjustment.id, "delta": delta}),
+                change=Change(target=target, after={"sku": sku, "adjustment": adjustment.id, "delta": delta}),
             )
 
         return await command.run(self._store, prepare)
 
     async def adjustments(self, sku: str, query: PageQuery) -> Page[AdjustmentBody] | None:
-        """Return a page of the product's adjustments, the newest first, or None if there is no such product."""
-        if await self._store.get(product_key(sku)) is None:
+        """Return a page of the item's adjustments, the newest first, or None if there is no such item."""
+        if await self._store.get(item_key(sku)) is None:
             return None
 
         page = await page_of(self._store, adjustments_of(sku), query)
         return page.showing(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
 
 
-def target_of(sku: str) -> str:
-    """Return the name of a product in the audit log."""
-    return f"products/{sku}"
+def refusal_of(write: ProductWrite, refusal: kvstore.Refused) -> Exception:
+    """Return the problem for a write that the store has refused, or the refusal itself if the write is not to blame."""
+    if refusal.code == "out_of_range" and isinstance(add := write.operations[refusal.operation[0]], kvstore.Add):
+        return _out_of_range(sku_in(add.key.split(b"/")[-2]), add.delta)
+    if refusal.code in ("request_too_large", "too_many_operations"):
+        return Problem("product_too_large", "Too many variants and pictures change at once: do it in two steps")
+    return refusal
 
 
-def no_other_key(start: bytes, sku: str) -> list[kvstore.Compare]:
-    """Return comparisons that hold if no key begins with `start`, except perhaps the key `start + sku`."""
-    own = start + sku.encode()
-    ranges = ((start, own), (own + b"\0", kvstore.prefix_end(start)))
-    return [kvstore.Compare(one, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end) for one, end in ranges]
-
-
-def adjustment_operations(first: Adjustment, *more: Adjustment) -> list[kvstore.Operation]:
-    """Return the writes of one or more adjustments of one product. The store refuses them with `out_of_range` if the
-    stock on hand would be below 0 or above `STOCK_MAX`."""
-    adjustments = (first, *more)
-    assert all(one.sku == first.sku for one in adjustments)
-    # A transaction may write a key only once, so there is one `Add` for all.
-    change = kvstore.Add(on_hand_key(first.sku), sum(one.delta for one in adjustments), min=0, max=STOCK_MAX)
-    events = EVENT_LOG.append(*(stock_changed(one.sku, one.delta, adjustment_id=one.id) for one in adjustments))
-    return [change, events, *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments)]
+def _contended() -> Problem:
+    return Problem("contended", "Somebody else changed the product at the same time: try again")
 
 
 def no_product(sku: str) -> Problem:

@@ -1,97 +1,199 @@
-"""The list of categories. A category exists while a product is in it, so the list comes from the index of categories.
+"""The tree of categories. A category has an id, so a new name or place changes no product.
 
-The index is read in batches. After each batch, the rest of its last category is skipped, if one product of it was
-enough to list it. The index also has archived products. So for customers, the products are read until one is active.
-
-A request has a bounded cost. If it meets thousands of archived products, its page may have fewer categories than were
-asked for, or none. Its cursor continues after the last of these products.
-
-A shop asks for the first page whenever somebody opens its front page. So each process keeps that page for a moment.
+Each process keeps the whole tree. Each change also writes `VERSION_KEY` and compares it. So one small read tells
+whether the tree is fresh, and two changes at the same time can make neither a circle nor two equal names.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from typing import Final, NamedTuple
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 import kvstore
-from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.indexes import CATEGORIES
-from services.orders.catalogue.records import decode_product, product_key
-from services.shared.store.records import read_values
-from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of
+from services.contracts.catalogue import CategoryBody
+from services.orders.catalogue.records import CATEGORIES, Category, category_key, decode_category
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
+from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.ids import Ids
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, revision_of
 
-KEPT_S: Final = 5.0  # a change through another process shows after this time. Nobody waits for a new category so soon
-_BATCH_RECORDS: Final = 64  # the largest products have a description of 8 KB, so this is 600 KB of a result's 1 MiB
-# Each category of a page may need a batch. These batches come on top, for 1,024 archived products.
-_MORE_BATCHES: Final = 16
+VERSION_KEY: Final = b"orders/category-version"
+CATEGORIES_MAX: Final = 5_000  # each process keeps them all, and one answer lists them
+DEPTH_MAX: Final = 10  # the deepest branch of Shopify's list of categories has 8 levels
+# An attempt fails only if somebody else changed the same thing. If 16 fail in a row, something writes it in a loop.
+PUT_ATTEMPTS: Final = 16
 
 
-class _Kept(NamedTuple):
-    """A first page. Its reading began at `read_s`, when the process had changed products `changes` times."""
+class Tree:
+    """All categories, as they were when `VERSION_KEY` had the revision `version`."""
 
-    page: Page[str]
-    read_s: float
-    changes: int
+    def __init__(self, by_id: dict[int, Category], version: int) -> None:
+        self.by_id = by_id
+        self.version = version
+        self._children: defaultdict[int, dict[str, int]] = defaultdict(dict)  # by parent, and then by name
+        for category in by_id.values():
+            self._children[category.parent_id][category.name] = category.id
+
+    def path(self, category_id: int) -> tuple[Category, ...]:
+        """Return the categories from the top down to this one. Return none if there is no such category."""
+        category = self.by_id.get(category_id)
+        return () if category is None else (*self.path(category.parent_id), category)
+
+    def below(self, category_id: int) -> set[int]:
+        """Return the ids of a category and of all that are below it."""
+        return {category_id, *self.in_order(category_id)}
+
+    def in_order(self, parent_id: int = 0) -> Iterator[int]:
+        """Yield the ids below a category by name, each before those below it."""
+        children = self._children.get(parent_id, {})
+        for name in sorted(children, key=str.casefold):
+            yield children[name]
+            yield from self.in_order(children[name])
+
+    def find(self, names: Sequence[str], parent_id: int = 0) -> int | None:
+        """Return the id of the category with this path of names, or None."""
+        for name in names:
+            found = self._children.get(parent_id, {}).get(name)
+            if found is None:
+                return None
+            parent_id = found
+        return parent_id
+
+    def body(self, category: Category) -> CategoryBody:
+        """Return a category as clients see it."""
+        path = (*(one.name for one in self.path(category.parent_id)), category.name)
+        return CategoryBody(category.id, category.name, category.parent_id, path)
+
+    def bodies(self, category_ids: Sequence[int]) -> tuple[CategoryBody, ...]:
+        """Return those of the categories that exist, as clients see them."""
+        return tuple(self.body(self.by_id[one]) for one in category_ids if one in self.by_id)
+
+    def check(self, category: Category) -> None:
+        """Raise `Problem` unless the tree can take a new or changed category: `invalid_body`, `category_taken`,
+        `too_many_categories`."""
+        above = self.path(category.parent_id)
+        if category.parent_id and not above:
+            raise field_problem("/parent_id", "invalid_value", "There is no such category")
+        if any(one.id == category.id for one in above):
+            raise field_problem("/parent_id", "invalid_value", "A category cannot be below itself")
+        if self.find([category.name], category.parent_id) not in (None, category.id):
+            detail = f"There is a category {category.name} at this place already"
+            raise field_problem("/name", "category_taken", detail, problem="category_taken")
+        if len(above) + self._height(category.id) > DEPTH_MAX:
+            raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
+        if category.id not in self.by_id and len(self.by_id) >= CATEGORIES_MAX:
+            raise Problem("too_many_categories", f"A shop may have at most {CATEGORIES_MAX} categories: delete some")
+
+    def _height(self, category_id: int) -> int:
+        return 1 + max(map(self._height, self._children.get(category_id, {}).values()), default=0)
 
 
 class Categories:
-    """One per process."""
+    """One per process. In all methods, `by` is None for a command of the operator."""
 
-    def __init__(
-        self, store: kvstore.Client, catalogue: Catalogue, clock_s: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._catalogue = catalogue
-        self._clock_s = clock_s
-        self._kept: dict[tuple[int, bool], _Kept] = {}  # by `limit` and `is_staff`: at most 200 pages of 10 KB
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._tree = Tree({}, 0)
+        self._ids = Ids()
+        self._reading = asyncio.Lock()  # after a change, one request reads the tree for all
+        self._changing = asyncio.Lock()  # the changes of one process do not make each other fail
 
-    async def page(self, query: PageQuery, *, is_staff: bool) -> Page[str]:
-        """Return a sorted page of the names of categories. Customers get only categories with an active product. Raises
-        `Problem` `invalid_parameter` if the cursor is not valid."""
-        if query.starting_after is not None:
-            return await self._read(query, is_staff)
-        now_s, changes = self._clock_s(), self._catalogue.changes
-        kept = self._kept.get((query.limit, is_staff))
-        if kept is None or kept.changes != changes or now_s - kept.read_s >= KEPT_S:
-            kept = self._kept[query.limit, is_staff] = _Kept(await self._read(query, is_staff), now_s, changes)
-        return kept.page
+    async def tree(self) -> Tree:
+        """Return the tree as it is now."""
+        version = revision_of(await self._store.get(VERSION_KEY))
+        async with self._reading:
+            if version > self._tree.version:
+                records = await self._read_all()
+                self._tree = Tree({one.id: one for one in records}, version)
+        return self._tree
 
-    async def _read(self, query: PageQuery, is_staff: bool) -> Page[str]:
-        names: list[str] = []  # in the order of the index, where "tea-pots/" comes before "tea/"
-        start, end = CATEGORIES + after_cursor(query.starting_after), kvstore.prefix_end(CATEGORIES)
-        last = b""
-        for _ in range(query.limit + _MORE_BATCHES):
-            found = await self._store.range(start, end, limit=_BATCH_RECORDS, keys_only=True)
-            skus: dict[str, list[str]] = {}
-            for record in found.records:
-                last = record.key.removeprefix(CATEGORIES)
-                name, _, sku = last.decode().partition("/")
-                skus.setdefault(name, []).append(sku)
-            names += skus if is_staff else await self._with_active_product(skus)
-            if len(names) > query.limit:
-                return Page(sorted(names[: query.limit]), True, cursor_of(_end_of(names[query.limit - 1])))
+    async def _read_all(self) -> list[Category]:
+        """Return all categories, as they were at one revision."""
+        categories: list[Category] = []
+        start, revision = CATEGORIES, 0
+        while True:
+            found = await self._store.range(start, kvstore.prefix_end(CATEGORIES), limit=500, revision=revision)
+            categories += (decode_category(record.value) for record in found.records)
             if not found.more:
-                return Page(sorted(names), False, None)
-            if names and names[-1] == next(reversed(skus)):
-                last = _end_of(names[-1])
-            start = CATEGORIES + last + b"\0"
-        return Page(sorted(names), True, cursor_of(last))
+                return categories
+            start, revision = found.records[-1].key + b"\0", revision or found.revision
 
-    async def _with_active_product(self, skus: dict[str, list[str]]) -> list[str]:
-        """Return the categories in which one of the given products is active."""
-        # Most products are active, so the first one of each category is usually enough.
-        active = await self._categories_of_active([own[0] for own in skus.values()])
-        others = [sku for name, own in skus.items() if name not in active for sku in own[1:]]
-        active |= await self._categories_of_active(others)
-        return [name for name in skus if name in active]
+    async def ensure(self, names: Sequence[str], by: StaffRequest | None) -> int:
+        """Return the id of the category with this path of names, and create what is missing of it. Raises `Problem`:
+        `too_many_categories`, `contended`, `invalid_token`."""
+        if len(names) > DEPTH_MAX:
+            raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
+        async with self._changing:
+            for _ in range(PUT_ATTEMPTS + len(names)):
+                tree, parent_id = await self.tree(), 0
+                for name in names:
+                    found = tree.find([name], parent_id)
+                    if found is None:
+                        new = Category(self._ids.next(), name, parent_id)
+                        await self._write(tree, new.id, new, by)
+                        break
+                    parent_id = found
+                else:
+                    return parent_id
+        raise _contended()
 
-    async def _categories_of_active(self, skus: list[str]) -> set[str]:
-        products = await read_values(self._store, map(product_key, skus), decode_product)
-        return {product.category for product in products if product.is_active}
+    async def create(self, command: IdempotentRequest, name: str, parent_id: int) -> Answer:
+        """Create a category. Raises `Problem`: those of `Tree.check`."""
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            tree, new = await self.tree(), Category(self._ids.next(), name, parent_id)
+            compare, operations, change = _transaction(tree, new.id, new)
+            return Attempt(Answer(201, encode(tree.body(new))), compare, operations, change=change)
+
+        return await command.run(self._store, prepare)
+
+    async def change(self, category_id: int, category: Category | None, by: StaffRequest) -> Tree:
+        """Replace a category, or delete it with None. Return the tree before. Raises `Problem`: `not_found`,
+        `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`."""
+        async with self._changing:
+            for _ in range(PUT_ATTEMPTS):
+                tree = await self.tree()
+                if category_id not in tree.by_id:
+                    raise Problem("not_found", "There is no such category")
+                if category is None and any(tree.in_order(category_id)):
+                    raise Problem("category_not_empty", "Move or delete the categories below it first")
+                if await self._write(tree, category_id, category, by):
+                    return tree
+        raise _contended()
+
+    async def _write(self, tree: Tree, category_id: int, category: Category | None, by: StaffRequest | None) -> bool:
+        """Write or delete a category. Return false if the tree has changed meanwhile."""
+        compare, operations, change = _transaction(tree, category_id, category)
+        if by is not None:
+            compare += by.signed_in
+            operations += await self._audit.puts_by(by, change)
+        result = await self._store.txn(compare, operations, by.marks if by is not None else ())
+        if result.succeeded and result.revision > self._tree.version:  # so an import never reads the tree again
+            others = {one.id: one for one in tree.by_id.values() if one.id != category_id}
+            self._tree = Tree(others | ({category_id: category} if category else {}), result.revision)
+        if not result.succeeded and by is not None:
+            by.check(result.ranges)
+        return result.succeeded
 
 
-def _end_of(name: str) -> bytes:
-    """Return a place in the index behind all products of a category, without the prefix of the index."""
-    return name.encode() + b"/\xff"
+def _transaction(
+    tree: Tree, category_id: int, category: Category | None
+) -> tuple[list[kvstore.Compare], list[kvstore.Operation], Change]:
+    """Return the transaction that writes or deletes a category. Raises `Problem`: those of `Tree.check`."""
+    key = category_key(category_id)
+    if category is not None:
+        tree.check(category)
+    compare = [kvstore.unchanged(VERSION_KEY, tree.version)]
+    write = kvstore.Delete(key) if category is None else kvstore.Put(key, encode(category))
+    before, after = difference(tree.by_id.get(category_id), category, ("name", "parent_id"))
+    change = Change(target=f"categories/{category_id}", before=before, after=after)
+    return compare, [write, kvstore.Put(VERSION_KEY, b"")], change
+
+
+def _contended() -> Problem:
+    return Problem("contended", "Somebody else kept changing the categories: try again")

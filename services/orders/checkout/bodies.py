@@ -22,12 +22,10 @@ from services.contracts.carts import (
 )
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.records import (
-    Product,
-    decode_product,
-    hash_in,
+    Item,
+    decode_item,
+    item_key,
     on_hand_key,
-    picture_hash_key,
-    product_key,
 )
 from services.orders.checkout.carts import Cart, CartLine
 from services.orders.order.records import TOTAL_MAX
@@ -41,11 +39,10 @@ _EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
 
 
 class _Offer(NamedTuple):
-    """A product, the pieces on hand, and the hash of its picture."""
+    """An item, and its pieces on hand. They are None if its stock is not counted."""
 
-    product: Product
-    available: int
-    picture: str
+    product: Item
+    available: int | None
 
 
 def cart_item(cart: Cart) -> CartItemBody:
@@ -99,7 +96,7 @@ class Quotes:
         return QuoteBody(currency, tuple(lines.values()), priced.total, can_be_ordered, priced.quote, problem)
 
     async def _price(
-        self, goods: Sequence[tuple[Product, int]], country: str, code: str, asker: Asker
+        self, goods: Sequence[tuple[Item, int]], country: str, code: str, asker: Asker
     ) -> tuple[Priced | None, QuoteProblem | None]:
         """Return the figures, and the problem if there is one. If the coupon fails, the figures are without it."""
         try:
@@ -123,20 +120,21 @@ async def _offers(store: kvstore.Client, lines: Sequence[CartLine]) -> dict[str,
     """Return those products of the lines that exist, by SKU and in their order."""
     if not lines:
         return {}
-    kinds = (product_key, on_hand_key, picture_hash_key)
+    kinds = (item_key, on_hand_key)
     found = await read_keys(store, [key_of(line.sku) for line in lines for key_of in kinds])
-    return {
-        line.sku: _Offer(decode_product(product.value), int(number.value) if number else 0, hash_in(picture))
-        for line, product, number, picture in zip(lines, found[::3], found[1::3], found[2::3], strict=True)
-        if product is not None
-    }
+    offers = {}
+    for record, number in zip(found[::2], found[1::2], strict=True):
+        if record is not None:
+            item = decode_item(record.value)
+            offers[item.sku] = _Offer(item, (int(number.value) if number else 0) if item.is_counted else None)
+    return offers
 
 
 def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -> CartLineBody:
     if offer is None or not offer.product.is_active:  # customers do not see the price of an archived product
         name = line.sku if offer is None else offer.product.name
         return CartLineBody(line.sku, line.quantity, name, None, None, None, 0, LineProblem.PRODUCT_UNAVAILABLE)
-    product, available, picture = offer
+    product, available = offer
     total: int | None = line.quantity * product.price
     assert total is not None
     wrong: LineProblem | None = None
@@ -148,8 +146,17 @@ def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -
         wrong = LineProblem.PRODUCT_CHANGED
     elif line.quantity > limits.in_order(product.customer_limit):
         wrong = LineProblem.TOO_MANY_PIECES
-    elif line.quantity > available:
+    elif available is not None and line.quantity > available:
         wrong = LineProblem.INSUFFICIENT_STOCK
     return CartLineBody(
-        line.sku, line.quantity, product.name, product.price, product.currency, total, available, wrong, picture
+        line.sku,
+        line.quantity,
+        product.name,
+        product.price,
+        product.currency,
+        total,
+        available,
+        wrong,
+        product.picture,
+        product.product_id,
     )

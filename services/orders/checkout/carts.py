@@ -32,7 +32,7 @@ from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ENDED_EARLY
 from services.orders.catalogue.catalogue import no_product
-from services.orders.catalogue.records import Product, decode_product, product_key
+from services.orders.catalogue.records import Item, decode_item, item_key
 from services.orders.order.records import decode_order, order_key
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
@@ -210,7 +210,7 @@ class Carts:
         `too_many_carts`, and those of `_line_for`. With `skip_refused`, such a line is left as it was instead."""
         # The products are not compared. If one changes at this moment, the cart shows that as after any later change.
         wanted = [sku for sku, quantity in quantities.items() if quantity]
-        products = {one.sku: one for one in await read_values(self._store, map(product_key, wanted), decode_product)}
+        products = {one.sku: one for one in await read_values(self._store, map(item_key, wanted), decode_item)}
 
         def change(cart: Cart) -> Cart:
             lines = {line.sku: line for line in cart.lines if quantities.get(line.sku) != 0}
@@ -288,7 +288,7 @@ def _too_many_carts() -> Problem:
     return Problem("too_many_carts", f"You have {CARTS_MAX} carts: order or delete one first")
 
 
-def _line_for(sku: str, quantity: int, product: Product | None, lines: dict[str, CartLine], currency: str) -> CartLine:
+def _line_for(sku: str, quantity: int, product: Item | None, lines: dict[str, CartLine], currency: str) -> CartLine:
     """Return the line of a product for a cart that has these lines and this currency. Raises `Problem`: `not_found`,
     `product_unavailable`, `mixed_currencies`, `too_many_lines`."""
     if product is None:

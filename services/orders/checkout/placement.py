@@ -3,7 +3,7 @@
 The transaction compares
 - that there is no idempotency record, and no order with the same id;
 - that the customer's account is not erased. This process may not know yet that the session has ended;
-- that each product's record is unchanged since its price was read. The cache may be stale: then the transaction fails,
+- that each SKU's item is unchanged since its price was read. The cache may be stale: then the transaction fails,
   and the products are read and priced again;
 - that the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
 - that the cart is unchanged, if the order is placed from one.
@@ -11,7 +11,8 @@ The transaction compares
 It writes
 - the stock of each product: `Add(on_hand, -quantity, min=…)` and `Add(reserved, +quantity, max=…)`. The quantities of
   one product are summed first. If there is too little stock, the store refuses the whole transaction. The bounds also
-  make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`);
+  make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`). If the stock of a product is not
+  counted, nothing is written for it;
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
   a payment, that payment and its job take the place of the job for expiry;
@@ -35,15 +36,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
-from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
 from services.contracts.currencies import amount_text
 from services.contracts.emails import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
 from services.contracts.orders import LINES_MAX, is_guest
 from services.contracts.states import ORDER, OrderEvent
-from services.orders.catalogue.catalogue import Catalogue, StoredProduct
+from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.records import Product, Sku, allocated_key
-from services.orders.catalogue.search import Currency
+from services.orders.catalogue.records import Currency, Item, Sku, allocated_key
 from services.orders.checkout.carts import (
     CartLine,
     Carts,
@@ -100,7 +100,7 @@ class OrderLineInput(LineItemInput, frozen=True):
     name: Annotated[
         str,
         Meta(
-            max_length=200,
+            max_length=ITEM_NAME_CHARS_MAX,
             description="The product's name, as the customer saw it. If the product has another name now, the order is "
             "refused.",
         ),
@@ -126,7 +126,7 @@ class OrderInput(RequestBody, frozen=True):
     Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country.
     `contact` and `bill_to` need a `ship_to`. Without `contact`, the order gets no mails."""
 
-    bytes_max: ClassVar[int] = LINES_MAX * 1024  # a line with the longest SKU and name has 904 bytes of UTF-8
+    bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name has 1,640 bytes of UTF-8
     schema_adds: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"], "contact": ["ship_to"], "bill_to": ["ship_to"]},
@@ -213,14 +213,14 @@ class OrderPlacement:
         personal = _personal_part(given)
         is_first, user_id = True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
-        products: list[StoredProduct] = []
+        products: list[StoredItem] = []
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given, terms
             if found and found[0].records:
                 raise session_ended()
             if found:
-                await self._catalogue.load([stored.product.sku for stored in products])
+                await self._catalogue.load([stored.item.sku for stored in products])
                 terms = await self._pricing.read(terms.code, user_id)
             requested = await self._requested_lines(given, user_id)
             may_be_stale, is_first = is_first, False
@@ -278,18 +278,18 @@ class OrderPlacement:
             raise field_problem("/cart_id", "cart_empty", "Put something into the cart first", problem="cart_empty")
         return RequestedLines(cart.lines, stored, await self._carts.lease())
 
-    async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredProduct]:
+    async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredItem]:
         """Return the products, and read those that are not cached. Raises `Problem` `unknown_product`."""
         await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
         products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
         if len(products) < len(skus):
-            unknown = set(skus) - {stored.product.sku for stored in products}
+            unknown = set(skus) - {stored.item.sku for stored in products}
             raise _line_problem("unknown_product", "There is no product {}", unknown, requested)
         return products
 
     async def _price(
         self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms
-    ) -> tuple[list[StoredProduct], Order, Payment | None]:
+    ) -> tuple[list[StoredItem], Order, Payment | None]:
         """Return the products, the order with their prices, and its payment. Raises `Problem`, also if the provider
         does not take this total."""
         demand: dict[str, int] = {}
@@ -316,7 +316,7 @@ class OrderPlacement:
 
     def _order(
         self,
-        products: Sequence[StoredProduct],
+        products: Sequence[StoredItem],
         demand: dict[str, int],
         user_id: int,
         requested: RequestedLines,
@@ -326,10 +326,10 @@ class OrderPlacement:
         """Return the new order. `demand` is the quantity of each SKU. Raises `Problem`: `mixed_currencies`,
         `too_many_pieces`, `total_too_large`, and those of `Terms.price`."""
         cart = requested.cart
-        currency = products[0].product.currency if cart is None else cart.cart.currency
-        goods: list[tuple[Product, int]] = []
+        currency = products[0].item.currency if cart is None else cart.cart.currency
+        goods: list[tuple[Item, int]] = []
         for stored in products:
-            product = stored.product
+            product = stored.item
             if product.currency != currency:
                 detail = f"The order is in {currency}, and {product.sku} is sold in {product.currency}"
                 raise Problem("mixed_currencies", detail if cart is None else f"{detail} now: use another cart for it")
@@ -352,6 +352,7 @@ class OrderPlacement:
                 discount=line.discount,
                 rate=line.rate,
                 tax=line.tax,
+                is_counted=product.is_counted,
             )
             for (product, quantity), line in zip(goods, priced.lines, strict=True)
         ]
@@ -385,7 +386,7 @@ class OrderPlacement:
         self,
         created: list[kvstore.Operation],
         requested: RequestedLines,
-        products: Sequence[StoredProduct],
+        products: Sequence[StoredItem],
         order: Order,
         unchanged: Sequence[kvstore.Compare],
         terms: Terms,
@@ -395,8 +396,12 @@ class OrderPlacement:
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
         success: list[kvstore.Operation] = []
+        counted: list[StoredItem] = []
         for stored, line in zip(products, order.lines, strict=True):
             compare.append(stored.unchanged)
+            if not line.is_counted:
+                continue
+            counted.append(stored)
             if order.total:
                 success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=stored.stock_margin))
                 success.append(kvstore.Add(stored.reserved_key, line.quantity, max=stored.stock_margin or None))
@@ -416,17 +421,17 @@ class OrderPlacement:
             if problem := too_many_unpaid(success[refusal.operation[0]]):
                 return problem
             position, is_second = divmod(refusal.operation[0], 2)
-            if position == len(products):
+            if position == len(counted):
                 return used_up(by_customer=bool(is_second))
-            if order.total and products[position].stock_margin:
-                for stored in products:  # the store names only the first, and the others may be as stale
-                    self._catalogue.learn_stock_margin(stored.product.sku, 0)
+            if order.total and counted[position].stock_margin:
+                for stored in counted:  # the store names only the first, and the others may be as stale
+                    self._catalogue.learn_stock_margin(stored.item.sku, 0)
                 return None
-            return _insufficient(order.lines[position], requested)
+            return _insufficient([line for line in order.lines if line.is_counted][position], requested)
 
         def done(result: kvstore.TxnResult) -> None:
             if order.total and unchanged:
-                self._unpaid.learn(products, result.results)
+                self._unpaid.learn(counted, result.results)
 
         body = placed_body(order, order.expires_ms)
         answer = Answer(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
@@ -450,15 +455,15 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
     return ShipTo(**ship_to, email=email, language=contact.language, bill_to=bill_to)
 
 
-def _check_for_sale(products: Sequence[StoredProduct], requested: RequestedLines) -> None:
+def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -> None:
     """Raise `Problem` unless the products are sold as the customer saw them: `product_unavailable`,
     `product_changed`."""
     names: dict[str, str] = {}
     for stored in products:
-        if stored.product.is_active:
-            names[stored.product.sku] = stored.product.name
+        if stored.item.is_active:
+            names[stored.item.sku] = stored.item.name
     if len(names) < len(products):
-        archived = {stored.product.sku for stored in products} - names.keys()
+        archived = {stored.item.sku for stored in products} - names.keys()
         raise _line_problem("product_unavailable", "{} is not for sale any more", archived, requested)
     changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
     if changed:

@@ -21,6 +21,8 @@ reading others: its transaction compares that there are none. That takes only on
 **Guests** count by their network address. Their number of unpaid orders is limited also if the stock is ample. Each
 order holds a use of its coupon and sends a mail, and it costs a stranger nothing.
 
+A product whose stock is not counted is always ample.
+
 A product may have its own limit (`customer_limit`), for one order and for all unpaid orders together. It always
 applies, also to orders that cost nothing and so stay unpaid. Without such a limit, free products are not limited.
 """
@@ -37,7 +39,7 @@ from cachetools import FIFOCache
 import kvstore
 from services.contracts.orders import is_guest
 from services.contracts.states import ENDED_EARLY, OrderState
-from services.orders.catalogue.catalogue import Catalogue, StoredProduct
+from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
 from services.orders.order.records import Order, OrderLine, StockHeld, decode_order, inverted, order_key, user_orders_of
 from services.orders.payments.methods import PaymentMethods
@@ -70,35 +72,32 @@ class UnpaidLimits:
         # Customers who have ordered something scarce here.
         self._known: FIFOCache[int, None] = FIFOCache(_KNOWN_MAX)
 
-    def first_order(self, order: Order, products: Sequence[StoredProduct]) -> list[kvstore.Compare]:
+    def first_order(self, order: Order, products: Sequence[StoredItem]) -> list[kvstore.Compare]:
         """Return comparisons that hold if this is the customer's first order, so that others need not be read. Return
         none if the customer has ordered here before, or if the order has too many pieces."""
         if order.user_id in self._known:
             return []
         for stored, line in zip(products, order.lines, strict=True):
             # The product's own limit for an order was checked with its price.
-            if (
-                not (stored.stock_margin or stored.product.customer_limit)
-                and line.quantity > self._limits.unpaid_pieces
-            ):
+            if not (stored.stock_margin or stored.item.customer_limit) and line.quantity > self._limits.unpaid_pieces:
                 return []
         self._known[order.user_id] = None
         own, end = _recent(order, self._methods.longest_pay_within_ms)
         return [kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)]
 
-    def learn(self, products: Sequence[StoredProduct], results: Sequence[kvstore.OperationResult]) -> None:
-        """Update `stock_margin` of a placed order's products. `results` begins with two results for each product: the
-        stock on hand and the reserved stock. A scarce product is ample again only if there is twice as much on hand as
-        reserved. So this does not change with each order."""
+    def learn(self, products: Sequence[StoredItem], results: Sequence[kvstore.OperationResult]) -> None:
+        """Update `stock_margin` of a placed order's counted products. `results` begins with two results for each:
+        the stock on hand and the reserved stock. A scarce product is ample again only if there is twice as much on hand
+        as reserved. So this does not change with each order."""
         for stored, on_hand, reserved in zip(products, results[::2], results[1::2], strict=False):
             assert isinstance(on_hand, kvstore.AddResult)
             assert isinstance(reserved, kvstore.AddResult)
-            if not (stored.stock_margin or stored.product.customer_limit) and on_hand.value > 2 * reserved.value:
-                self._catalogue.learn_stock_margin(stored.product.sku, (on_hand.value + reserved.value) // 2)
+            if not (stored.stock_margin or stored.item.customer_limit) and on_hand.value > 2 * reserved.value:
+                self._catalogue.learn_stock_margin(stored.item.sku, (on_hand.value + reserved.value) // 2)
 
     async def allow(
-        self, order: Order, products: Sequence[StoredProduct]
-    ) -> tuple[list[StoredProduct], list[kvstore.Compare]]:
+        self, order: Order, products: Sequence[StoredItem]
+    ) -> tuple[list[StoredItem], list[kvstore.Compare]]:
         """Check an order of products that may be scarce. Return the products with their present `stock_margin`, and
         comparisons for the order's transaction. Raises `Problem` `unpaid_limit`."""
         own, end = _recent(order, self._methods.longest_pay_within_ms)
@@ -113,11 +112,14 @@ class UnpaidLimits:
         scarce: list[_ScarceLine] = []
         for at, on_hand, reserved in zip(unknown, levels[::2], levels[1::2], strict=True):
             stored, line = products[at], order.lines[at]
+            if not line.is_counted:  # only its own limit applies
+                scarce.append(_ScarceLine(line, stored.item.customer_limit, 0))
+                continue
             leaves_enough = reserved + line.quantity <= on_hand - line.quantity
-            customer_limit = stored.product.customer_limit
+            customer_limit = stored.item.customer_limit
             stock_margin = (on_hand + reserved) // 2 if leaves_enough and not customer_limit else 0
             looked_at[at] = msgspec.structs.replace(stored, stock_margin=stock_margin)
-            self._catalogue.learn_stock_margin(stored.product.sku, stock_margin)
+            self._catalogue.learn_stock_margin(stored.item.sku, stock_margin)
             is_limited = customer_limit or (order.total and not leaves_enough)
             if is_limited and line.quantity <= on_hand:  # if there is too little stock, the store refuses the order
                 scarce.append(_ScarceLine(line, customer_limit, max(0, (on_hand - reserved) // 2)))

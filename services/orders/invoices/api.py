@@ -15,7 +15,7 @@ from msgspec.structs import asdict, astuple
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, checked_address
 from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
-from services.orders.catalogue.catalogue import PUT_ATTEMPTS
+from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.invoices.e_invoice import xml_of
 from services.orders.invoices.export import export
 from services.orders.invoices.issuing import issue_some, summaries_of

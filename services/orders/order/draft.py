@@ -12,6 +12,7 @@ Rules are pure functions: they use no store and no provider, and their only cloc
 Every draft does this:
 - It writes the order's record, even if only a part has changed. So changes of one order follow each other.
 - It changes stock by `Add`, so orders of the same product do not make each other fail. No stock falls below 0.
+  A line that is not counted changes no stock.
 - It writes an event for each new state into the order's history. (The usual sale needs no records: `first_events`.)
 - It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
@@ -334,18 +335,22 @@ class Draft:
             assert 0 <= line.returning + line.returned <= line.delivered <= line.shipped, line
             assert 0 <= line.cancelled <= line.quantity - line.shipped, line
             assert 0 <= line.unheld <= line.open, line
-            lines[self._places[line.sku.lower()]] = line
+            lines[self._places[line.sku]] = line
         self.set(lines=tuple(lines))
 
     def line(self, sku: str) -> OrderLine | None:
-        """Return the line of a product, or None. `sku` may have other capitals."""
-        place = self._places.get(sku.lower())
-        return None if place is None else self.order.lines[place]
+        """Return the line of a product, or None. `sku` may have other capitals, if only one line fits then."""
+        place = self._places.get(sku)
+        if place is None:
+            small = sku.lower()
+            alike = [line for line in self.order.lines if line.sku.lower() == small]
+            return alike[0] if len(alike) == 1 else None
+        return self.order.lines[place]
 
     @cached_property
     def _places(self) -> dict[str, int]:
-        """The place of each line, by its SKU in small letters. Lines never move."""
-        return {line.sku.lower(): place for place, line in enumerate(self.order.lines)}
+        """The place of each line, by its SKU. Lines never move."""
+        return {line.sku: place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
         """Take pieces out of the order's reserved or allocated stock: they are shipped, or written off."""
@@ -399,6 +404,9 @@ class Draft:
         if self._actor or order.refunded != before.refunded or order.needs_attention != before.needs_attention:
             order = replace(order, changes=order.changes + 1)
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
+        for line in order.lines:
+            if not line.is_counted:
+                stock.pop(line.sku, None)
         writes: list[kvstore.Operation] = [
             kvstore.Add(key_of(sku), delta, min=0)
             for sku, changes in stock.items()

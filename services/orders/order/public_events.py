@@ -21,7 +21,10 @@ def placed(order: Order) -> Happened:
     """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
     lines = {line.sku: line.quantity for line in order.lines}
     form = "paying" if order.with_payment else "of"
-    return events.ORDER_PLACED, "", {form: (order.id, order.user_id, order.total, order.currency, lines)}
+    data: dict[str, Any] = {form: (order.id, order.user_id, order.total, order.currency, lines)}
+    if uncounted := [line.sku for line in order.lines if not line.is_counted]:
+        data["uncounted"] = uncounted
+    return events.ORDER_PLACED, "", data
 
 
 def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> Happened:
@@ -39,7 +42,7 @@ def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) ->
 def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0, **cause: int) -> Happened:
     """Return the event that a product's three numbers have changed by these amounts."""
     data = {"sku": sku, "on_hand": on_hand, "reserved": reserved, "allocated": allocated, **cause}
-    return events.STOCK_CHANGED, events.product(sku), data
+    return events.STOCK_CHANGED, events.stock(sku), data
 
 
 def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
@@ -47,9 +50,10 @@ def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
     return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
 
 
-def of_product(sku: str, *, is_new: bool = False) -> Happened:
-    """Return the event that a product was written."""
-    return events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED, events.product(sku), {"sku": sku}
+def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:
+    """Return the event that a product was written. `skus` are the variants whose items have changed."""
+    type_ = events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED
+    return type_, events.product(product_id), {"product_id": product_id, "skus": skus}
 
 
 def _expand(stored: Happened) -> Iterator[Happened]:
@@ -67,8 +71,10 @@ def _expand(stored: Happened) -> Iterator[Happened]:
     yield type_, subject, {**ids, "total": total, "currency": currency, "lines": lines}
     if not total:  # an order that costs nothing is confirmed at once, and its stock is allocated
         yield "order.confirmed", subject, ids
+    uncounted = set(data.get("uncounted", ()))
     for sku, quantity in quantities.items():
-        yield stock_changed(sku, -quantity, *((quantity, 0) if total else (0, quantity)), order_id=order_id)
+        if sku not in uncounted:
+            yield stock_changed(sku, -quantity, *((quantity, 0) if total else (0, quantity)), order_id=order_id)
     if "paying" in data:
         yield (
             "payment.authorising",

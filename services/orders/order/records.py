@@ -83,6 +83,8 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
     - `refunded_open`: pieces that were refunded, and then did not arrive. They can only be cancelled. After that they
       count as `refunded_cancelled`. A refund may fail later, so rules ask `Refunded` (`refund_parts.py`).
+    - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
+      this line changes the stock, even if it is counted later.
     """
 
     sku: str
@@ -104,6 +106,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     refunded_open: int = 0
     refunded_cancelled: int = 0
     missed: int = 0
+    is_counted: bool = True
 
     @property
     def open(self) -> int:

@@ -29,8 +29,7 @@ from services.contracts.orders import (
     RefundLine,
 )
 from services.contracts.states import AT_THE_PROVIDER
-from services.orders.catalogue.records import Sku
-from services.orders.catalogue.search import Currency
+from services.orders.catalogue.records import Currency, Sku
 from services.orders.order.bodies import part_body
 from services.orders.order.contacts import network_number
 from services.orders.order.draft import PAYMENT_JOB, Draft, payment_subject

@@ -19,9 +19,8 @@ from services.contracts.addresses import COUNTRIES
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.price_tables import CountriesBody, Coupon, CouponBody, PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode
-from services.orders.catalogue.catalogue import PUT_ATTEMPTS
-from services.orders.catalogue.records import TaxClass
-from services.orders.catalogue.search import Currency, Price
+from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.catalogue.records import Currency, Price, TaxClass
 from services.orders.prices.pricing import Code, Pricing
 from services.orders.prices.records import (
     COUPONS,

@@ -13,7 +13,7 @@ import kvstore
 from services.contracts.currencies import amount_text
 from services.contracts.price_tables import CountriesBody, Coupon, PriceTables, ShippingRate
 from services.contracts.prices import PriceMode
-from services.orders.catalogue.records import Product
+from services.orders.catalogue import records as catalogue
 from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate
 from services.orders.prices.records import VERSION_KEY
 from services.shared.problems import Problem, field_problem
@@ -40,7 +40,7 @@ class Tables:
         self._served = frozenset(self._shipping) or self._exports | {country for country, _ in self._tax}
         self.countries = CountriesBody(given.home, tuple(sorted(self._served)), given.prices)
 
-    def price(self, goods: Sequence[tuple[Product, int]], country: str, off: Discount, at_ms: int) -> Priced:
+    def price(self, goods: Sequence[tuple[catalogue.Item, int]], country: str, off: Discount, at_ms: int) -> Priced:
         """Return the figures of products of one currency, each with its quantity. An empty `country` is the shop's own.
         Raises `Problem`: `country_not_served`, `no_tax_rate`, `no_shipping_rate`."""
         if not self._served:
@@ -59,7 +59,7 @@ class Tables:
         shipping_for = partial(self._shipping_price, country, goods[0][0].currency, weight_g)
         return calculate(items, self._prices, off, shipping_for, country, is_export)
 
-    def _rate(self, country: str, product: Product, at_ms: int) -> int:
+    def _rate(self, country: str, product: catalogue.Item, at_ms: int) -> int:
         for start_ms, rate in self._tax.get((country, product.tax_class), ()):
             if start_ms <= at_ms:
                 return rate
@@ -104,7 +104,9 @@ class Terms(Struct, frozen=True):
     uses: int = 0
     customer_uses: int = 0
 
-    def price(self, goods: Sequence[tuple[Product, int]], country: str, at_ms: int, *, has_account: bool) -> Priced:
+    def price(
+        self, goods: Sequence[tuple[catalogue.Item, int]], country: str, at_ms: int, *, has_account: bool
+    ) -> Priced:
         """Return the figures with the coupon. Raises `Problem`: those of `Tables.price`, `coupon_unknown`,
         `coupon_expired`, `coupon_used_up`, `coupon_needs_account`, `coupon_not_applicable`."""
         if not self.code:

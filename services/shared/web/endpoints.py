@@ -28,6 +28,7 @@ from collections.abc import Awaitable, Callable
 from enum import StrEnum
 from functools import cache, partial
 from typing import Any, Final, TypeVar, get_type_hints
+from urllib.parse import quote
 
 import msgspec
 import structlog
@@ -342,7 +343,7 @@ class Api:
                     call._caller.session_id,
                     int(call._caller.issued_s),
                     declared.handler.__name__,
-                    target.format(**arguments),
+                    _filled(target, arguments),
                     origin_of(request),
                 )
             if body_reader is not None:
@@ -361,7 +362,7 @@ class Api:
                 began_s = time.monotonic()
                 try:
                     if declared.idempotent:
-                        canonical = declared.path.format(**arguments) if path_readers else declared.path
+                        canonical = _filled(declared.path, arguments) if path_readers else declared.path
                         user_id = 0 if anyone else call.caller.user_id
                         scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
                         call._command = await commands.new(
@@ -438,6 +439,11 @@ def _target_of(path: str) -> str:
     return found[1] if found is not None else ""
 
 
+def _filled(path: str, arguments: dict[str, Any]) -> str:
+    """Return a declared path with its parameters. A blank or a slash in a parameter is percent-encoded."""
+    return path.format(**{name: quote(one, safe="") if type(one) is str else one for name, one in arguments.items()})
+
+
 def _with_signature(declared: Endpoint) -> Endpoint:
     """Fill in what the handler's arguments say: path parameters, query and body."""
     hints, names = _signature(declared.handler)
@@ -472,7 +478,8 @@ def _route(path: str, paths: frozenset[str]) -> str:
             spelt.setdefault(differ[0], set()).add(re.escape(others[differ[0]]))
     for at, words in spelt.items():
         parts[at] = f"{{{parts[at][1:-1]}:(?!(?:{'|'.join(sorted(words))})(?:/|$))[^/]+}}"
-    return "/".join(parts)
+    # Without a pattern of its own, a parameter would match no braces. A SKU may have some.
+    return "/".join("{sku:[^/]+}" if part == "{sku}" else part for part in parts)
 
 
 def _rule_of(kind: Any) -> str:

@@ -1,0 +1,46 @@
+"""The descriptions of products: simple HTML, cleaned by `nh3`.
+
+A clean description has text, lists, tables and links. It has no scripts, styles, forms, frames or images. So it runs
+nothing, and makes the browser of a customer ask no other server.
+"""
+
+from __future__ import annotations
+
+import html
+import re
+from typing import Final
+
+import nh3
+
+from services.shared.problems import field_problem
+
+_INLINE: Final = {"a", "b", "strong", "i", "em", "u", "s", "del", "ins", "sub", "sup", "small", "code"}
+_BLOCKS: Final = {
+    "p", "div", "br", "hr", "h2", "h3", "h4", "h5", "h6", "ul", "ol", "li", "dl", "dt", "dd", "blockquote", "pre",
+    "table", "caption", "thead", "tbody", "tfoot", "tr", "th", "td",
+}  # fmt: skip
+# The parser's time grows with the square of the number of tags that are open. A table of sizes has some hundred tags.
+_TAGS_MAX: Final = 5_000
+_CLEANER: Final = nh3.Cleaner(
+    tags=_INLINE | _BLOCKS,
+    clean_content_tags={"script", "style", "title"},
+    attributes={"*": set(), "a": {"href"}, "td": {"colspan", "rowspan"}, "th": {"colspan", "rowspan"}},
+    url_schemes={"http", "https", "mailto", "tel"},
+)
+_START_TAG: Final = re.compile("<[A-Za-z]")
+# In clean HTML, "<" and ">" stand only around tags, or inside the quotes of an attribute.
+_TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')
+_UNPRINTABLE: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
+def clean_html(text: str) -> str:
+    """Return the text without the HTML that is not allowed. Plain text keeps its lines. Raises `Problem`
+    `invalid_body` if it has too many tags."""
+    if len(_START_TAG.findall(text)) > _TAGS_MAX:
+        raise field_problem("/description", "invalid_value", f"A description may have at most {_TAGS_MAX} HTML tags")
+    return _UNPRINTABLE.sub("", _CLEANER.clean(text)).strip()
+
+
+def plain_text(clean: str) -> str:
+    """Return the words of a clean description, with one blank between them."""
+    return " ".join(html.unescape(_TAG.sub(lambda tag: "" if tag[1] in _INLINE else " ", clean)).split())

@@ -1,0 +1,200 @@
+"""A product as staff, an import or the seed give it, and the rules that make a record of it."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Hashable, Iterable
+from typing import Annotated, ClassVar, Final
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import asdict
+
+from services.contracts.catalogue import (
+    DESCRIPTION_CHARS_MAX,
+    LINE_PATTERN,
+    OPTIONS_MAX,
+    PICTURES_MAX,
+    PRODUCT_CATEGORIES_MAX,
+    QUANTITY_MAX,
+    TAGS_MAX,
+    TEXT_CHARS_MAX,
+    VARIANTS_MAX,
+)
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import STANDARD_CLASS
+from services.orders.catalogue.descriptions import clean_html
+from services.orders.catalogue.records import Currency, Price, Product, ProductPicture, Sku, TaxClass, Variant
+from services.shared.problems import field_problem
+from services.shared.store.ids import Id
+from services.shared.web.bodies import PRINTABLE, RequestBody
+
+_HASH: Final = "[0-9a-f]{16}"
+_MADE_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in an address
+
+Label = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=PRINTABLE)]
+Line = Annotated[str, Meta(max_length=TEXT_CHARS_MAX, pattern=LINE_PATTERN)]
+Handle = Annotated[
+    str,
+    Meta(
+        max_length=TEXT_CHARS_MAX,
+        pattern=r"\A(?!\.\.?\Z)[^\x00-\x20\x7f-\xa0\u2028-\u202e\u2066-\u2069/\\?#]*\Z",
+        description="The product's name in addresses, in any script. It has no blanks, and none of `/ \\ ? #`.",
+        examples=["blue-mug"],
+    ),
+]
+PictureHash = Annotated[str, Meta(pattern=rf"\A{_HASH}\Z", description="16 hexadecimal digits.")]
+Description = Annotated[
+    str,
+    Meta(
+        max_length=DESCRIPTION_CHARS_MAX,
+        description="Text or HTML. The shop keeps paragraphs, headings, lists, tables, links and emphasis.",
+    ),
+]
+KnownCurrency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
+CustomerLimit = Annotated[
+    int,
+    Meta(
+        ge=0,
+        le=QUANTITY_MAX,
+        description="How many pieces a customer may have in one order, and in all unpaid orders together. With 0 the "
+        "general limits of the shop apply.",
+    ),
+]
+Weight = Annotated[int, Meta(ge=0, le=10**9, description="The weight of one piece, in grams.")]
+IsCounted = Annotated[bool, Meta(description="If it is false, orders leave the stock alone, and it is never sold out.")]
+
+
+class VariantInput(RequestBody, frozen=True):
+    """A variant. `options` has a value for each option of the product; it is empty if the option does not apply.
+    `former_price` is shown crossed out, unless it is 0. `picture` is the hash of one of the product's pictures, or
+    empty; if it is left out, the variant keeps its picture."""
+
+    sku: Sku
+    price: Annotated[Price, Meta(examples=[1250])]
+    options: Annotated[tuple[Line, ...], Meta(max_length=OPTIONS_MAX)] = ()
+    former_price: Price = 0
+    barcode: Line = ""
+    weight_g: Weight = 0
+    tax_class: TaxClass = STANDARD_CLASS
+    customer_limit: CustomerLimit = 0
+    is_counted: IsCounted = True
+    is_active: bool = True
+    picture: Annotated[str, Meta(pattern=rf"\A({_HASH})?\Z")] | None = None
+
+
+class PictureInput(RequestBody, frozen=True):
+    """A picture that the shop has already. `alt` says in words what it shows. `source` is where an import got it; if it
+    is left out, it stays."""
+
+    hash: PictureHash
+    alt: Annotated[str, Meta(max_length=512, pattern=LINE_PATTERN)] = ""  # as in Shopify
+    source: Annotated[str, Meta(max_length=2048, pattern=LINE_PATTERN)] = ""
+
+
+class ProductInput(RequestBody, frozen=True):
+    """A product with all its variants. Without `options` it has one variant. With `is_active` false it is a draft, or
+    archived: nobody can order it, and only staff see it. If `handle` or `pictures` is left out, it stays as it is. The
+    handle of a new product is then made from its name."""
+
+    bytes_max: ClassVar[int] = 1024 * 1024  # the largest record, also if JSON writes each character as \uXXXX
+
+    name: Annotated[Label, Meta(examples=["A blue mug"])]
+    currency: KnownCurrency
+    variants: Annotated[tuple[VariantInput, ...], Meta(min_length=1, max_length=VARIANTS_MAX)]
+    handle: Handle = ""
+    description: Description = ""
+    brand: Line = ""
+    tags: Annotated[tuple[Label, ...], Meta(max_length=TAGS_MAX)] = ()
+    category_ids: Annotated[tuple[Id, ...], Meta(max_length=PRODUCT_CATEGORIES_MAX)] = ()
+    options: Annotated[tuple[Label, ...], Meta(max_length=OPTIONS_MAX)] = ()
+    pictures: Annotated[tuple[PictureInput, ...], Meta(max_length=PICTURES_MAX)] | None = None
+    is_active: bool = True
+
+
+def input_of(product: Product) -> ProductInput:
+    """Return the input that leaves a product as it is."""
+    fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__}
+    fields["variants"] = tuple(VariantInput(**asdict(variant)) for variant in product.variants)
+    fields["pictures"] = tuple(PictureInput(**asdict(picture)) for picture in product.pictures)
+    return ProductInput(**fields)
+
+
+def handle_from(name: str) -> str:
+    """Return a handle for a name: "Men's T-Shirt" gives `mens-t-shirt`, and "茶具 2" gives `茶具-2`."""
+    plain = unicodedata.normalize("NFKC", name).lower().replace("'", "").replace("\u2019", "")
+    words = "".join(one if unicodedata.category(one)[0] in "LMN" else " " for one in plain).split()
+    return "-".join(words)[:_MADE_HANDLE_CHARS_MAX].rstrip("-") or "product"
+
+
+def product_of(given: ProductInput, before: Product | None, new_id: int, at_ms: int, user_id: int) -> Product:
+    """Return the record for an input. `new_id` is used if there is no product `before`. If the input changes nothing,
+    return `before` itself. Raises `Problem` `invalid_body`."""
+    if given.currency not in MINOR_DIGITS and (before is None or before.currency != given.currency):
+        raise field_problem("/currency", "invalid_value", f"ISO 4217 has no currency {given.currency} today")
+    _check_options(given)
+    pictures = _pictures(given, before)
+    is_clean = before is not None and given.description == before.description
+    product = Product(
+        id=before.id if before else new_id,
+        handle=given.handle or (before.handle if before else handle_from(given.name)),
+        name=given.name,
+        currency=given.currency,
+        variants=_variants(given, before, {picture.hash for picture in pictures}),
+        created_ms=before.created_ms if before else at_ms,
+        updated_ms=before.updated_ms if before else at_ms,
+        description=given.description if is_clean else clean_html(given.description),
+        brand=given.brand,
+        tags=tuple(dict.fromkeys(given.tags)),
+        category_ids=tuple(dict.fromkeys(given.category_ids)),
+        options=given.options,
+        pictures=pictures,
+        is_active=given.is_active,
+        changed_by=before.changed_by if before else user_id,
+    )
+    if before is not None and product == before:
+        return before
+    return msgspec.structs.replace(product, updated_ms=at_ms, changed_by=user_id)
+
+
+def _check_options(given: ProductInput) -> None:
+    _refuse_repeated(given.options, "/options/{}", "Two options have the same name")
+    _refuse_repeated((one.sku for one in given.variants), "/variants/{}/sku", "Two variants have the same SKU")
+    if not given.options and len(given.variants) > 1:
+        raise field_problem("/options", "missing", "Name an option in which the variants differ, such as the size")
+    for at, variant in enumerate(given.variants):
+        if len(variant.options) != len(given.options):
+            detail = f"The variant {variant.sku} needs {len(given.options)} values, one for each option"
+            raise field_problem(f"/variants/{at}/options", "invalid_value", detail)
+    values = (one.options for one in given.variants)
+    _refuse_repeated(values, "/variants/{}/options", "Two variants have the same value in each option")
+
+
+def _refuse_repeated(values: Iterable[Hashable], pointer: str, detail: str) -> None:
+    seen = set()
+    for at, value in enumerate(values):
+        if value in seen:
+            raise field_problem(pointer.format(at), "duplicate", detail)
+        seen.add(value)
+
+
+def _pictures(given: ProductInput, before: Product | None) -> tuple[ProductPicture, ...]:
+    held = before.pictures if before else ()
+    if given.pictures is None:
+        return held
+    _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The picture is named twice")
+    sources = {one.hash: one.source for one in held}
+    return tuple(ProductPicture(one.hash, one.alt, one.source or sources.get(one.hash, "")) for one in given.pictures)
+
+
+def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
+    """Return the variants. If the product loses a picture, its variants lose it too."""
+    held = {one.sku: one.picture for one in before.variants} if before else {}
+    known = {"", *hashes, *(one.hash for one in (before.pictures if before else ()))}
+    variants = []
+    for at, one in enumerate(given.variants):
+        picture = held.get(one.sku, "") if one.picture is None else one.picture
+        if picture not in known:
+            raise field_problem(f"/variants/{at}/picture", "invalid_value", "Choose one of the product's pictures")
+        variants.append(Variant(**asdict(one) | {"picture": picture if picture in hashes else ""}))
+    return tuple(variants)

@@ -1,0 +1,184 @@
+"""The transaction that writes a product. `product_write` is the only way to write one.
+
+It writes the record together with all that follows from it: the handle, the items of the variants that changed, the
+index of pictures, and the event. It compares the revision of the record that was read. So these always agree.
+
+Products with the same picture share its files. The transaction that takes a picture from its last product also deletes
+the files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts import events
+from services.orders.catalogue.records import (
+    STOCK_MAX,
+    Adjustment,
+    Item,
+    Product,
+    adjustment_key,
+    handle_key,
+    item_key,
+    item_of,
+    on_hand_key,
+    picture_file_key,
+    picture_records_of,
+    picture_user_key,
+    picture_users_of,
+    product_key,
+)
+from services.orders.catalogue.resizing import Picture
+from services.orders.order.public_events import EVENT_LOG, of_product, stock_changed
+from services.shared.problems import Problem
+from services.shared.store.audit_log import Change, difference
+from services.shared.store.records import encode
+
+# With its items, its entry in the audit log and the stored answer, such a record fits into one transaction (1.5 MiB).
+PRODUCT_BYTES_MAX: Final = 400 * 1024
+NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
+
+# The fields whose changes are in the audit log.
+_OF_PRODUCT: Final = ("name", "handle", "currency", "description", "brand", "category_ids", "is_active", "changed_by")
+_OF_VARIANT: Final = ("price", "former_price", "tax_class", "weight_g", "customer_limit", "is_counted")
+
+
+class StoredProduct(Struct, frozen=True):
+    """A product, and the revision of its record."""
+
+    product: Product
+    revision: int
+
+
+class ProductWrite(Struct, frozen=True):
+    """The transaction that writes `product`. It has no operations if nothing changes. `revision` is that of the record
+    before, or 0. `change` is for the audit log."""
+
+    product: Product
+    revision: int
+    compare: list[kvstore.Compare]
+    operations: list[kvstore.Operation]
+    change: Change
+
+
+def product_write(
+    product: Product,
+    before: StoredProduct | None,
+    *,
+    adjustments: Sequence[Adjustment] = (),
+    files: Sequence[Picture] = (),
+    removed: Mapping[str, int] = NOTHING,
+) -> ProductWrite:
+    """Return the transaction that creates a product, or replaces `before` by it. `product_of` makes the product.
+
+    The transaction fails if the handle or a further SKU is in use, or if the store lacks a further picture that is not
+    in `files`. To take the SKU of a removed variant, give the revision of its item in `removed`. Raises `Problem`
+    `product_too_large`."""
+    old, revision = (before.product, before.revision) if before is not None else (None, 0)
+    write = ProductWrite(product, revision, [kvstore.unchanged(product_key(product.id), revision)], [], Change())
+    if product != old:
+        value = encode(product)
+        if len(value) > PRODUCT_BYTES_MAX:
+            detail = f"The product has more than {PRODUCT_BYTES_MAX // 1024} KB of text"
+            raise Problem("product_too_large", f"{detail}: shorten its description, or divide its variants")
+        write.operations.append(kvstore.Put(product_key(product.id), value))
+        _write_handle(write, old)
+        skus = _write_items(write, old, removed)
+        _write_pictures(write, old, files)
+        write.operations.append(EVENT_LOG.append(of_product(product.id, skus, is_new=old is None)))
+    if adjustments:
+        write.operations.extend(adjustment_operations(*adjustments))
+    return replace(write, change=_change(old, product, adjustments))
+
+
+def _write_handle(write: ProductWrite, old: Product | None) -> None:
+    product = write.product
+    if old is None or old.handle != product.handle:
+        write.compare.append(kvstore.absent(handle_key(product.handle)))
+        write.operations.append(kvstore.Put(handle_key(product.handle), b"%d" % product.id))
+        if old is not None:
+            write.operations.append(kvstore.Delete(handle_key(old.handle)))
+
+
+def _write_items(write: ProductWrite, old: Product | None, removed: Mapping[str, int]) -> list[str]:
+    """Add the writes of the items that change, and return their SKUs."""
+    held, items = _items(old), _items(write.product)
+    write.compare.extend(kvstore.unchanged(item_key(sku), removed.get(sku, 0)) for sku in items if sku not in held)
+    changed = [item for item in items.values() if item != held.get(item.sku)]
+    changed += [
+        replace(one, is_active=False, is_removed=True, picture="") for one in held.values() if one.sku not in items
+    ]
+    write.operations.extend(kvstore.Put(item_key(item.sku), encode(item)) for item in changed)
+    return [item.sku for item in changed]
+
+
+def _items(product: Product | None) -> dict[str, Item]:
+    return {one.sku: item_of(product, one) for one in product.variants} if product is not None else {}
+
+
+def _write_pictures(write: ProductWrite, old: Product | None, files: Sequence[Picture]) -> None:
+    product, sent = write.product, {picture.hash: picture for picture in files}
+    held, shown = {one.hash for one in old.pictures} if old else set(), {one.hash for one in product.pictures}
+    for name in sorted(shown - held):
+        write.operations.append(kvstore.Put(picture_user_key(name, product.id), b""))
+        if name in sent:
+            write.operations.extend(file_operations(sent[name]))
+        else:
+            key = picture_file_key(name, "small")
+            write.compare.append(kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0))
+    for name in sorted(held - shown):
+        users, records = picture_users_of(name), picture_records_of(name)
+        is_last = kvstore.Compare(users, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(users))
+        delete_all = kvstore.Delete(records, kvstore.prefix_end(records))
+        write.operations.append(
+            kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(picture_user_key(name, product.id)),))
+        )
+
+
+def file_operations(picture: Picture) -> list[kvstore.Operation]:
+    """Return the writes of a picture's files. The same transaction has to give the picture to a product."""
+    return [kvstore.Put(picture_file_key(picture.hash, size), file) for size, file in picture.files.items()]
+
+
+def adjustment_operations(*adjustments: Adjustment) -> list[kvstore.Operation]:
+    """Return the writes of one or more adjustments. The store refuses them with `out_of_range` if a stock on hand would
+    be below 0 or above `STOCK_MAX`."""
+    sums: dict[str, int] = {}  # a transaction may write a key only once
+    for one in adjustments:
+        sums[one.sku] = sums.get(one.sku, 0) + one.delta
+    return [
+        *(kvstore.Add(on_hand_key(sku), delta, min=0, max=STOCK_MAX) for sku, delta in sums.items()),
+        EVENT_LOG.append(*(stock_changed(one.sku, one.delta, adjustment_id=one.id) for one in adjustments)),
+        *(kvstore.Put(adjustment_key(one.sku, one.id), encode(one)) for one in adjustments),
+    ]
+
+
+def _change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
+    """Return what the audit log says. `variants` has the fields that changed, by SKU. A new variant is null before, and
+    a removed one after."""
+    before, after = difference(old, product, _OF_PRODUCT)
+    held = {one.sku: one for one in old.variants} if old else {}
+    was: dict[str, Any] = {}
+    now: dict[str, Any] = {}
+    for variant in product.variants:
+        previous = held.pop(variant.sku, None)
+        fields = difference(previous, variant, (*_OF_VARIANT, "is_active"))
+        if fields[1]:
+            was[variant.sku], now[variant.sku] = fields[0] or None, fields[1]
+    for sku, variant in held.items():
+        was[sku], now[sku] = {"price": variant.price}, None
+    if now:
+        after["variants"] = now
+        if old is not None:
+            before["variants"] = was
+    if old is not None and old.pictures != product.pictures:
+        before["pictures"], after["pictures"] = ([one.hash for one in each.pictures] for each in (old, product))
+    if adjustments:
+        after["adjustments"] = {str(one.id): one.delta for one in adjustments}
+    return Change(target=events.product(product.id), before=before, after=after)
