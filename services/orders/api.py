@@ -35,7 +35,7 @@ from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.invoices.records import Buyer
 from services.orders.order import cancellation_rules
-from services.orders.order.bodies import event_of, order_body, order_of, paid_body
+from services.orders.order.bodies import contact_body, event_of, order_body, order_of, paid_body
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore, may_see, no_order
@@ -51,7 +51,6 @@ from services.orders.order.records import (
     first_events,
     order_key,
     part_key,
-    user_orders_of,
 )
 from services.orders.payments.api import WaitQuery
 from services.orders.payments.methods import PaymentMethods
@@ -268,7 +267,7 @@ class OrderEndpoints:
         order = decode_order(record.value)
         ship_to = await self._personal.decode(ShipTo, address.value) if address is not None else None
         codes = order.attention_codes
-        contact = _contact(id, ship_to) if ship_to is not None else None
+        contact = contact_body(id, ship_to) if ship_to is not None else None
         body = encode(StaffOrderBody(order_of(order), codes[-1] if codes else None, codes, _shown(ship_to), contact))
         await self._audit.record_view(call.staff, order.user_id)
         # The address is a record of its own, so the ETag has both revisions.
@@ -410,24 +409,7 @@ class OrderEndpoints:
             raise Problem("not_found", "The order has no address and no contact")
         if order.user_id != call.caller.user_id:
             await self._audit.record_view(call.staff, order.user_id)
-        return json_response(encode(_contact(id, found)))
-
-    @get("/v1/order-contacts", {200: Page[ContactBody]}, access=Access.SIGNED_IN)
-    async def list_contacts(self, call: Call, query: PageQuery) -> web.Response:
-        """List the emails and addresses of your orders
-
-        This is for an export of your data. The newest order comes first. Orders without an address are left out, so a
-        page may be empty though more follow.
-        """
-        page = await page_of(self._store, user_orders_of(call.caller.user_id), query)
-        ids = [int(record.key.rpartition(b"/")[2]) for record in page.data]
-        records = await read_keys(self._store, [*map(address_key, ids)]) if ids else ()
-        found = [
-            _contact(order_id, await self._personal.decode(ShipTo, record.value))
-            for order_id, record in zip(ids, records, strict=True)
-            if record is not None
-        ]
-        return json_response(encode(page.showing(found)))
+        return json_response(encode(contact_body(id, found)))
 
     @post(
         "/v1/orders/{id}/erase-contact",
@@ -440,9 +422,9 @@ class OrderEndpoints:
     async def erase_contact(self, call: Call, id: Id) -> Answer:
         """Erase the email and the addresses of a guest's order
 
-        This is possible when the order is completed, cancelled or expired. The notes of staff on it are erased too,
-        and it gets no more mails. The orders of an account are erased with the account. Invoices keep the buyer for
-        as long as `GET /v1/invoicing` says.
+        This is possible when the order is completed, cancelled or expired. The notes of staff and all typed texts go
+        too, and it gets no more mails. The orders of an account are erased with the account. Invoices keep the buyer
+        for as long as `GET /v1/invoicing` says.
         """
         answer = await self._orders.change(call.command, call.caller, id, forget_guest)
         if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
@@ -519,11 +501,6 @@ class OrderEndpoints:
 
 def _has_result(payment: Payment, _: int) -> bool:
     return payment.state not in AT_THE_PROVIDER
-
-
-def _contact(order_id: int, found: ShipTo) -> ContactBody:
-    ship_to = body_of(PostalAddress, found)
-    return ContactBody(order_id, found.email or None, found.language or None, ship_to, found.bill_to)
 
 
 def _shown(ship_to: ShipTo | None) -> PostalAddress | None:

@@ -29,12 +29,14 @@ from services.orders.checkout.bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.event_stream import EventFeed
+from services.orders.export import ExportEndpoints
 from services.orders.fulfilment.api import FulfilmentEndpoints
 from services.orders.invoices.api import InvoiceApi
 from services.orders.mails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
+from services.orders.order.texts import open_texts
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.declines import Declines
 from services.orders.payments.loading import OpenProvider, open_sandbox
@@ -111,6 +113,7 @@ def create_app(
         limit,
         settings.allowance,
         partial(verify_guest, store),
+        partial(open_texts, store),
     )
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
     pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store, declines)
@@ -122,6 +125,7 @@ def create_app(
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results, methods), tag="Orders")
+    api.add(ExportEndpoints(store, orders), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")

@@ -11,8 +11,8 @@ order: they can only cancel it.
 
 Invoices keep the buyer's name and billing address, for as long as the shop must keep them (`invoices/issuing.py`).
 
-An order keeps the user's id, which names nobody any more. It also keeps the reasons that people typed. Staff are told
-not to write names into them (docs/orders.md).
+An order keeps the user's id, which names nobody any more. The texts that people typed about it become unreadable when
+its address goes (`order/texts.py`). An order that has ended gets the mark too, so that a later text is not kept.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.invoices.issuing import FORGET_BUYER
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import address_key, decode_order, order_key, user_orders_of
+from services.orders.order.records import decode_order, order_key, user_orders_of
 from services.orders.staff.notes import forget_notes
 from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
@@ -65,27 +65,29 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
 
 
 def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
-    """The rule for an order that has not ended. `is_last`: the last date has come."""
+    """The rule for each order of the customer. `is_last`: the last date has come."""
     draft.set(forget_by_ms=by_ms)
-    if is_last and draft.has_address and draft.order.is_under_way:
+    if is_last and draft.order.is_under_way:
+        had_address = draft.has_address
         draft.forget_address()
-        draft.want_attention(ADDRESS_ERASED)
+        if had_address:
+            draft.want_attention(ADDRESS_ERASED)
 
 
 def forget_guest(draft: Draft) -> None:
-    """Delete the contact and the addresses of a guest's order. Raises `Problem` `order_state`."""
+    """Delete the contact, the addresses and the typed texts of a guest's order. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
         raise Problem("order_state", "This order belongs to an account: erase the account")
     if draft.order.state not in _ENDED:
         raise Problem("order_state", "The order still needs its address: cancel it, or wait until it has arrived")
     if draft.order.is_invoiced and draft.has_address:
         draft.schedule(FORGET_BUYER, str(draft.order.id))
-    draft.forget_address()
+    draft.set(forget_by_ms=draft.now_ms)
 
 
 async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
-    """Delete the notes on all orders of the user. Delete the addresses of the orders that have ended, and mark the
-    others. Return whether there are others."""
+    """Delete the notes on all orders of the user, and mark the orders. That deletes the personal data of those that
+    are no longer under way. Return whether some have not ended."""
     some_left = False
     index, after = user_orders_of(user_id), b""
     while True:
@@ -100,11 +102,9 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
             if order.is_invoiced:  # an order that has not ended may still get its first invoice
                 due_ms = now_ms() if order.state in _ENDED else by_ms
                 writes.append(jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms))
-            if order.state in _ENDED:  # these states are final, and such an order cannot get a new address
-                writes.append(kvstore.Delete(address_key(order.id)))
-            else:
+            some_left |= order.state not in _ENDED
+            if order.state not in _ENDED or not order.forget_by_ms:
                 await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
-                some_left = True
         if writes:
             await store.txn(success=writes)
         if len(ids) < _BATCH:

@@ -32,6 +32,7 @@ from services.orders.order.records import (
     first_events,
     order_key,
 )
+from services.orders.order.texts import open_texts
 from services.shared.problems import Problem
 from services.shared.store.records import encode
 from services.shared.web.streams import Frames, Streams, event_frame
@@ -67,14 +68,14 @@ class EventFeed:
         while True:
             found = await self._store.range(event_key(order.id, after + 1), kvstore.prefix_end(prefix), limit=_PAGE)
             events += [decode_event(record.value) for record in found.records]
-            yield b"".join(map(_frame, events))
+            yield await open_texts(self._store, b"".join(map(_frame, events)))
             if not found.more:  # the length of a page does not tell: large events make it shorter
                 break
             after, events = events[-1].seq, []
         async with self._store.watch(prefix=prefix, from_revision=found.revision + 1, deletes=False) as changes:
             async for change in changes:
                 assert change.record is not None  # deletes are not watched
-                yield _frame(decode_event(change.record.value))
+                yield await open_texts(self._store, _frame(decode_event(change.record.value)))
 
     async def _after_first_paying(self, order_id: int) -> Order:
         """Return the order when something has happened to it. Its next events may have no records (`first_events`)."""

@@ -13,6 +13,8 @@ mailbox has set the password, and everybody else was signed out at that moment.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated, Final
 
 import msgspec
@@ -167,6 +169,10 @@ class Administration:
         changed = await self._store.run_transaction(body)
         self._done(changed)
         return len(changed[1])
+
+    async def confirmed(self, by: StaffRequest, password: str) -> Callable[[kvstore.Transaction], Awaitable[None]]:
+        """Check the admin's password, and return the check for the transaction. Raises what `_confirm` raises."""
+        return partial(self._check_confirmed, by=by, checked=await self._confirm(by, password))
 
     async def _confirm(self, by: StaffRequest, password: str) -> Checked:
         """Check the admin's password. So a stolen session cannot give its thief lasting rights. Raises `Problem`:

@@ -14,6 +14,7 @@ from services.shared.web.paging import Page, PageQuery
 from services.users.administration import UsersQuery
 from services.users.bodies import AdminsPassword, BlockInput, EndedBody, RoleInput
 from services.users.credentials import no_account
+from services.users.erasure import ExportBody
 from services.users.records import User, encode
 from services.users.service import UserService
 
@@ -23,6 +24,7 @@ class AdminApi:
         self._accounts = service.accounts
         self._administration = service.administration
         self._audit = service.audit
+        self._erasure = service.erasure
         self._orders = service.orders
 
     @get("/v1/users", {200: Page[AccountForStaffBody]}, access=Access.STAFF)
@@ -94,6 +96,29 @@ class AdminApi:
         """End all sessions of a user"""
         ended = await self._administration.end_sessions(id, call.staff)
         return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
+
+    @get("/v1/users/{id}/export", {200: ExportBody}, access=Access.ADMIN)
+    async def export_account(self, call: Call, id: Id) -> web.Response:
+        """Export all data that this service holds about somebody
+
+        This is for a customer who asks the shop. The owner of the account sees it in their activity.
+        """
+        return json_response(encode(await self._erasure.export(id, call.staff.origin, call.staff)))
+
+    @post(
+        "/v1/users/{id}/erasure",
+        {200: ErasureBody},
+        access=Access.ADMIN,
+        problems=("admin_account", "wrong_password", "sign_in_throttled"),
+    )
+    async def erase_account(self, call: Call, id: Id, body: AdminsPassword) -> web.Response:
+        """Erase somebody's account
+
+        This works like `POST /v1/users/me/erasure`, and cannot be undone. Make sure first that the owner is asking.
+        """
+        check = await self._administration.confirmed(call.staff, body.password)
+        erased = await self._erasure.erase_for(id, call.staff, check)
+        return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)
     async def read_erasure(self, call: Call, id: Id) -> web.Response:

@@ -68,6 +68,12 @@ class CreditApi:
         await self._audit.record_view(call.staff, id)
         return json_response(encode(await self._ledger.balances(id)))
 
+    @get("/v1/users/{id}/credit-entries", {200: Page[CreditEntryBody]}, access=Access.ADMIN)
+    async def list_credit_entries(self, call: Call, id: Id, query: PageQuery) -> web.Response:
+        """List the changes of an account's store credit, the newest first"""
+        await self._audit.record_view(call.staff, id)
+        return json_response(encode(await self._ledger.statement(id, query)))
+
     @post(
         REQUESTS_PATH,
         {200: CreditResult},

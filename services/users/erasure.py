@@ -24,7 +24,7 @@ and a second date for the addresses of unfinished orders.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -37,7 +37,7 @@ from services.contracts.credit import BalanceBody
 from services.contracts.emails import normalise_email
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.audit_log import AuditLog, Origin, StaffRequest
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
@@ -74,7 +74,7 @@ from services.users.records import (
     user_key,
 )
 from services.users.retention import Retention
-from services.users.sessions import Sessions
+from services.users.sessions import Sessions, check_session
 from services.users.throttle import Count, counts_of
 
 FORGET_KIND: Final = "users.forget-activity"
@@ -82,6 +82,8 @@ FORGET_KIND: Final = "users.forget-activity"
 # An export has only the newest entries, so that it stays below a few megabytes. /v1/users/me/activity has all.
 ACTIVITY_MAX: Final = 5000
 _BATCH: Final = 100
+
+Check = Callable[[kvstore.Transaction], Awaitable[None]]
 
 
 class MailedExport(Struct, frozen=True):
@@ -145,10 +147,12 @@ class Erasure:
         self._retention = retention
         self._clock_ms = clock_ms
 
-    async def export(self, user_id: int, origin: Origin) -> ExportBody:
+    async def export(self, user_id: int, origin: Origin, by: StaffRequest | None = None) -> ExportBody:
         """Return all data about a user: activity and credit as they are now, everything else as it was at one
-        revision. Raises `Problem` `not_found`."""
+        revision. `by` is the request of an admin who exports for the user. Raises `Problem` `not_found`."""
         async with self._store.transaction() as txn:
+            if by is not None:
+                await check_session(txn, by.user_id, by.session_id)
             user = (await read_user(self._store, txn, user_id)).user
             addresses = await txn.range(prefix=addresses_of(user_id))
             sessions = await txn.range(prefix=sessions_of(user_id))
@@ -157,7 +161,7 @@ class Erasure:
             waiting = await txn.get(email_change_key(user_id))
             counts = await counts_of(self._store, txn, normalise_email(user.email), user_id)
         activity, is_complete = await self._activity(user_id)
-        await self._audit.append(Action.EXPORTED, origin, user_id)
+        await self._store.txn(success=await self._entry(Action.EXPORTED, origin, user_id, by))
         personal = personal_data(self._store, Service.USERS)
         return ExportBody(
             timestamp(self._clock_ms()),
@@ -172,6 +176,12 @@ class Erasure:
             is_complete,
             (await CreditLedger(self._store, self._clock_ms).balances(user_id)).balances,
         )
+
+    async def _entry(self, action: Action, origin: Origin, user_id: int, by: StaffRequest | None) -> list[kvstore.Put]:
+        """Return the writes of an entry in the audit log. `by` is None if the user has acted."""
+        if by is None:
+            return await self._audit.puts(action, origin, user_id)
+        return await self._audit.puts(action, by.origin, user_id, actor=by.user_id, target=by.target)
 
     async def _activity(self, user_id: int) -> tuple[list[ActivityBody], bool]:
         entries: list[ActivityBody] = []
@@ -199,6 +209,19 @@ class Erasure:
 
         return await self._erased(await self._store.run_transaction(body))
 
+    async def erase_for(self, user_id: int, by: StaffRequest, check: Check) -> ErasedUser:
+        """Erase an account as an admin. `check` lets the transaction succeed only while the admin may do that. Raises
+        `Problem`: `admin_account`, `not_found`, and those of `check`."""
+
+        async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
+            await check(txn)
+            user = (await read_user(self._store, txn, user_id)).user
+            if user.role is Role.ADMIN:
+                raise Problem("admin_account", "Take the role away first")
+            return await self._erase(txn, user, by.origin, by)
+
+        return await self._erased(await self._store.run_transaction(body))
+
     async def erase_again(self, user_id: int, unlocked: PersonalData) -> None:
         """Repeat an erasure that a restore has undone. `unlocked` can read the account. If the backup is older than the
         account, the order service may still know the customer. So the event is written in any case."""
@@ -213,7 +236,9 @@ class Erasure:
 
         await self._erased(await self._store.run_transaction(body))
 
-    async def _erase(self, txn: kvstore.Transaction, user: User, origin: Origin) -> tuple[ErasedUser, list[str]]:
+    async def _erase(
+        self, txn: kvstore.Transaction, user: User, origin: Origin, by: StaffRequest | None = None
+    ) -> tuple[ErasedUser, list[str]]:
         """Erase an account within `txn`. Returns also the ids of the ended sessions."""
         user_id = user.id
         ended = await self._sessions.secure(txn, user_id)
@@ -231,7 +256,7 @@ class Erasure:
         await txn.delete_range(prefix=addresses_of(user_id))
         write(txn, [jobs.put(Service.USERS, FORGET_KIND, str(user_id), user=user_id)])
         nowhere = Origin("", "", origin.request_id)
-        write(txn, await self._audit.puts(Action.ERASED, nowhere, user_id))
+        write(txn, await self._entry(Action.ERASED, nowhere, user_id, by))
         return self._announce(txn, user_id), ended
 
     def _announce(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:

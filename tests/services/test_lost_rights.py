@@ -35,6 +35,7 @@ GUARDED_ALONE = {
     "delete_picture",
     "change_role",
     "reset_second_factor",
+    "erase_account",
     "block",
     "unblock",
     "end_sessions_of",
@@ -70,6 +71,9 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await give(other, mallory, mallory.id, "admin"),
         await block(other, mallory, ada.id),
         await users.post(f"{of_ada}/second-factor-reset", json={"password": "x"}, headers=mallory.at_users),
+        await users.post(f"{of_ada}/erasure", json={"password": "x"}, headers=mallory.at_users),
+        await users.get(f"{of_ada}/export", headers=mallory.at_users),
+        await orders.get(f"/v1/order-exports?user_id={ada.id}", headers=mine),
         await users.delete(f"{of_ada}/block", headers=mallory.at_users),
         await users.delete(f"{of_ada}/sessions", headers=mallory.at_users),
         await users.get("/v1/users", headers=mallory.at_users),
@@ -147,7 +151,7 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
     for name, one in endpoints.items():
         shown, is_own = (
             one.answers.get(200),
-            one.path.startswith(("/v1/users/me", "/v1/sessions", "/v1/order-contacts")),
+            one.path.startswith(("/v1/users/me", "/v1/sessions")),
         )
         if one.method == "GET" and one.access is not Access.ANYONE and not is_own and shown is not EventStream:
             schema = "" if isinstance(shown, Media) else str(msgspec.json.schema_components([shown]))
@@ -165,4 +169,6 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
         "read_contact",
         "read_document",
         "read_document_xml",
+        "export_account",
+        "export_orders",
     }

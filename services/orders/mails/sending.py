@@ -19,6 +19,7 @@ import asyncio
 from typing import Any, Final
 
 import structlog
+from msgspec.structs import replace
 
 import kvstore
 from kvstore import JobRun
@@ -31,6 +32,7 @@ from services.orders.order.draft import full_order
 from services.orders.order.mail_jobs import OrderMail, is_outdated
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Order, ShipTo, address_key, decode_order, order_key
+from services.orders.order.texts import open_text
 from services.shared.mail.mailers import Mailer, NotSent, job_failure
 from services.shared.mail.writing import Templates
 from services.shared.store.ids import now_ms
@@ -100,6 +102,10 @@ class OrderMails:
         if is_outdated(found, kind, job.arguments["number"]):
             return []
         language, link = contact.language.replace("_", "-"), await self._link(order)
+        if kind is OrderMail.SHIPPED:
+            parcel = found.shipments[job.arguments["number"]]
+            carrier, tracking = [await open_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
+            found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
         values = values_of(found, kind, job.arguments["number"], language, link)
         await self._deliver(job.subject, kind, contact.email, language, values)
         return []

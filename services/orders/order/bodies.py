@@ -7,7 +7,9 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from services.contracts.addresses import PostalAddress
 from services.contracts.orders import (
+    ContactBody,
     EventBody,
     FulfilmentStatus,
     OrderBody,
@@ -19,7 +21,7 @@ from services.contracts.orders import (
     ShipmentBody,
 )
 from services.contracts.states import OrderState
-from services.orders.order.records import EventRecord, Order, OrderLine, Part, Payment, Refund, Return, Shipment
+from services.orders.order.records import EventRecord, Order, OrderLine, Part, Payment, Refund, Return, Shipment, ShipTo
 from services.orders.payments.provider import DeclineCode
 from services.shared.store.ids import timestamp
 from services.shared.store.records import body_of, encode
@@ -148,6 +150,11 @@ def payment_body(payment: Payment) -> PaymentBody:
     if payment.failure == DeclineCode.STOLEN_CARD:
         payment = replace(payment, failure=DeclineCode.OTHER)  # a thief must not learn which cards were reported
     return body_of(PaymentBody, payment)
+
+
+def contact_body(order_id: int, found: ShipTo) -> ContactBody:
+    ship_to = body_of(PostalAddress, found)
+    return ContactBody(order_id, found.email or None, found.language or None, ship_to, found.bill_to)
 
 
 def event_of(event: EventRecord, *, for_staff: bool = False) -> EventBody:

@@ -22,7 +22,8 @@ Every draft does this:
 - It gives the coupon back when the order expires, or is cancelled without any captured money.
 - It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
 - It lists a declined card (`declined_cards.py`).
-- It deletes the delivery address if the user's account is erased and the order is no longer under way.
+- It encrypts the texts that a person has typed (`texts.py`).
+- It deletes the delivery address and the key of the texts if the customer is erased and nothing is under way.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
 """
@@ -36,7 +37,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from msgspec import Struct, ValidationError, convert
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.orders import PaymentFlow
@@ -76,12 +77,14 @@ from services.orders.order.records import (
     part_prefix,
     user_order_key,
 )
+from services.orders.order.texts import clear_texts, new_text_key, seal_text
 from services.orders.order.unpaid_counts import BY_HAND, counts_of, recount
 from services.orders.prices.records import give_back_coupon
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
+from services.shared.store.sealing import DataKey
 from services.shared.work import jobs
 
 # The three numbers of a product's stock, and their places in a list of changes.
@@ -183,8 +186,9 @@ def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_a
 class Draft:
     """A change of an order that is not written yet."""
 
-    def __init__(self, before: FullOrder, now_ms: int, actor: int = 0) -> None:
-        """`actor` is the user who gave the command, or 0 for a worker."""
+    def __init__(self, before: FullOrder, now_ms: int, actor: int = 0, shop_key: DataKey | None = None) -> None:
+        """`actor` is the user who gave the command, or 0 for a worker. A command needs `shop_key` for its texts."""
+        self._shop_key = shop_key
         self._before = before
         self.now_ms = now_ms
         self._actor = actor
@@ -212,7 +216,16 @@ class Draft:
 
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
+        if self._shop_key is not None:
+            changes |= self._sealed(changes, self._shop_key)
         self.order = replace(self.order, **changes)
+
+    def _sealed(self, fields: dict[str, Any], shop_key: DataKey) -> dict[str, str]:
+        """Return the typed texts among these fields, encrypted."""
+        texts = clear_texts(fields)
+        if texts and not self.order.text_key:
+            self.order = replace(self.order, text_key=new_text_key(shop_key))
+        return {name: seal_text(shop_key, self.order.id, self.order.text_key, text) for name, text in texts.items()}
 
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
@@ -237,6 +250,8 @@ class Draft:
         """Add a part, or change fields of it. A new state is told as an event."""
         parts, noun = parts_of(self, type(part)), part.machine.noun
         before = parts.get(part.number)
+        if self._shop_key is not None:
+            changes |= self._sealed(asdict(part) | changes, self._shop_key)
         parts[part.number] = part = replace(part, updated_ms=self.now_ms, **changes)
         key = part_key(noun, self.order.id, part.number)
         self._writes[key] = kvstore.Put(key, encode(part))
@@ -288,6 +303,8 @@ class Draft:
 
     def add_event(self, type_: str, **data: Any) -> None:
         """Add an event, with the order's next number."""
+        if self._shop_key is not None:
+            data |= self._sealed(data, self._shop_key)
         seq = self.order.events + 1
         self.set(events=seq)
         self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
@@ -322,7 +339,9 @@ class Draft:
             self._writes[key] = kvstore.Put(key, buyer)
 
     def forget_address(self) -> None:
-        """Delete the delivery address."""
+        """Delete the delivery address, and make all typed texts unreadable."""
+        if self.order.text_key:
+            self.set(text_key=b"")
         if self.has_address:
             key = address_key(self.order.id)
             self._writes[key] = kvstore.Delete(key)

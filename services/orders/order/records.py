@@ -143,8 +143,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
       them.
-    - `forget_by_ms`: 0, unless the user's account is erased. Then the address is deleted as soon as the order is no
+    - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
       longer under way, and at this moment at the latest (`erasure.py`).
+    - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
     - `with_payment`: the transaction that placed the order also stored its first payment.
@@ -191,6 +192,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_invoiced: bool = False
     documents: int = 0
     changes: int = 0
+    text_key: bytes = b""
 
     @property
     def version(self) -> str:

@@ -34,7 +34,7 @@ class NoteEndpoints:
     async def add_note(self, call: Call, id: Id, body: NoteInput) -> Answer:
         """Add a note to an order
 
-        The customer never sees it. It cannot be changed, and it is deleted when the customer's account is erased.
+        The customer sees it only in the export of their data. It cannot be changed, and erasure deletes it.
         """
         return await self._notes.add(call.command, call.caller.user_id, id, body.text)
 

@@ -1,7 +1,7 @@
-"""Notes of staff on an order. Customers never see them.
+"""Notes of staff on an order. Customers see them only in the export of their data.
 
-A note is a record of its own. It does not change the order, and is not in its history. So a customer cannot even tell
-that there is one.
+A note is a record of its own. It does not change the order, and is not in its history. So the customer's page of
+the order does not tell that there is one.
 
 Staff write personal things into notes. So the text is encrypted with the shop's key, as the order's address is, and it
 is not in the audit log. After the customer's account is erased, no note can be added, and `erasure.py` deletes the

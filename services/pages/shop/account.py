@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-import msgspec
-from aiohttp import web
-
 from services.contracts.credit import CreditBody, CreditEntryBody
 from services.contracts.invoices import Invoicing
-from services.contracts.orders import ContactBody, OrderBody
+from services.contracts.orders import OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
+from services.pages.data_export import export_account
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.checkout import saved_addresses
@@ -21,7 +19,6 @@ from services.pages.wording import N_
 from services.shared.web import paging
 
 ORDERS_SHOWN: Final = 20
-_EXPORTED_PAGES_MAX: Final = 50  # 5,000 orders or 125,000 lines, 3 to 25 MB. The export says if there are more
 _ME: Final = "/v1/users/me"
 
 
@@ -139,41 +136,6 @@ async def show_data(visit: Visit) -> View:
     return View("shop/account_data.html", balances=balances, invoicing=invoicing)
 
 
-async def export(visit: Visit) -> web.Response:
-    """Answer with a file that has the account and its orders."""
-    account = await visit.users.send("GET", f"{_ME}/export")
-    orders: list[OrderBody] = []
-    after = None
-    for _ in range(_EXPORTED_PAGES_MAX):
-        page = await _orders(visit, 100, after)
-        orders += page.data
-        if (after := page.next_cursor) is None:
-            break
-    exported = {
-        "account": msgspec.Raw(account.body),
-        "orders": orders,
-        "order_contacts": await _contacts(visit),
-        "has_more_orders": after is not None,
-    }
-    return web.Response(
-        body=msgspec.json.format(msgspec.json.encode(exported)),
-        content_type="application/json",
-        headers={"Content-Disposition": 'attachment; filename="account.json"'},
-    )
-
-
-async def _contacts(visit: Visit) -> list[ContactBody]:
-    """Return the emails and addresses of the exported orders."""
-    contacts: list[ContactBody] = []
-    after, kind = None, paging.Page[ContactBody]
-    for _ in range(_EXPORTED_PAGES_MAX):
-        page = await visit.orders.get("/v1/order-contacts", kind, limit=100, starting_after=after)
-        contacts += page.data
-        if (after := page.next_cursor) is None:
-            break
-    return contacts
-
-
 async def erase(visit: Visit) -> str:
     erased = (await visit.users.send("POST", f"{_ME}/erasure", {"password": visit.password()})).decoded(ErasureBody)
     visit.forget_user()
@@ -197,5 +159,5 @@ PAGES: Final = [
     Page(f"/account/addresses/{ID}", show_address, Who.SIGNED_IN, {"save": change_address}),
     Page("/account/settings", show_settings, Who.SIGNED_IN, _SETTINGS),
     Page("/account/email", show_confirmation, Who.SIGNED_IN, {"confirm": confirm_email}),
-    Page("/account/data", show_data, Who.SIGNED_IN, {"export": export, "erase": erase}),
+    Page("/account/data", show_data, Who.SIGNED_IN, {"export": export_account, "erase": erase}),
 ]

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+import msgspec
+from aiohttp import web
 from msgspec import Struct
 
 from services.contracts.credit import CreditBody
 from services.contracts.orders import OrderBody
 from services.contracts.users import AccountForStaffBody, ErasureBody
-from services.pages.backend import Refusal, Reply
+from services.pages.backend import Refusal, Reply, wrong_field
+from services.pages.data_export import export_account, export_guest, guest_orders
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.orders import ID
@@ -103,7 +106,56 @@ async def end_sessions(visit: Visit) -> None:
     _say(visit, reply, N_("All devices of this account are signed out."))
 
 
+async def export(visit: Visit) -> web.Response:
+    return await export_account(visit, visit.part("id"))
+
+
+async def erase(visit: Visit) -> str:
+    reply = await visit.users.send("POST", _path(visit, "/erasure"), {"password": visit.password()})
+    moment = visit.reader.moment(reply.decoded(ErasureBody).free_by)
+    visit.say(N_("The account is erased. By %(time)s it is also gone from the backups."), time=moment)
+    return "/staff/customers"
+
+
+class _GuestOrder(Struct):
+    order: OrderBody
+
+
+def _guests_email(visit: Visit) -> str:
+    """Return the email of the form. Without one, the order service would export the admin's own orders."""
+    if "@" not in visit.text("email"):
+        raise wrong_field("email", "invalid_value")
+    return visit.text("email")
+
+
+async def export_of_guest(visit: Visit) -> web.Response:
+    return await export_guest(visit, _guests_email(visit))
+
+
+async def erase_guest(visit: Visit) -> None:
+    """Erase the personal data of all orders of a guest that have ended. It does no harm to repeat this."""
+    erased = left = 0
+    async for exported in await guest_orders(visit, _guests_email(visit)):
+        order = msgspec.json.decode(exported, type=_GuestOrder).order
+        try:
+            await visit.command(f"/v1/orders/{order.id}/erase-contact")
+            erased += 1
+        except Refusal as refusal:
+            if refusal.code != "order_state":
+                raise
+            left += 1
+    if left:
+        message = N_(
+            "Orders erased: %(erased)s. Orders that are still open: %(left)s. Erase again when they have ended."
+        )
+    else:
+        message = N_("Orders erased: %(erased)s.") if erased else N_("No guest has an order with this email.")
+    visit.say(message, erased=erased, left=left)
+
+
 _ACTIONS: Final = {
+    "export": export,
+    "erase": erase,
     "role": change_role,
     "reset-factor": reset_second_factor,
     "block": block,
@@ -111,6 +163,6 @@ _ACTIONS: Final = {
     "sign-out": end_sessions,
 }
 PAGES: Final = [
-    Page("/staff/customers", show_customers, Who.STAFF),
+    Page("/staff/customers", show_customers, Who.STAFF, {"export-guest": export_of_guest, "erase-guest": erase_guest}),
     Page(f"/staff/customers/{ID}", show_customer, Who.STAFF, _ACTIONS),
 ]

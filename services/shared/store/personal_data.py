@@ -189,6 +189,10 @@ class PersonalData:
         keys = [known[part.owner] if part is not None else None for part in parts]
         return [unseal(kind, *one) for one in zip(values, parts, keys, strict=True)]
 
+    async def shop_key(self) -> DataKey:
+        """Return the shop's own key, for code that cannot wait while it encrypts."""
+        return (await self._shop_keys()).shop
+
     async def seal_json(self, body: bytes) -> bytes:
         """Return an object in JSON as a text in JSON, encrypted with the service's key."""
         return encode((await self._shop_keys()).shop.encrypt(body))

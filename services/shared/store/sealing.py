@@ -33,6 +33,7 @@ from msgspec import NODEFAULT, Meta, Struct
 
 KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 12
+SEALED_TEXT: Final = b'"\\u0001'  # in JSON, a single text that is encrypted begins with this
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Struct)

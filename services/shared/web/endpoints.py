@@ -42,6 +42,7 @@ from services.shared.store.audit_log import StaffRequest
 from services.shared.store.idempotency import Answer, Idempotency, IdempotentRequest
 from services.shared.store.ids import Id, parse_id
 from services.shared.store.leases import forget_lost
+from services.shared.store.sealing import SEALED_TEXT
 from services.shared.web.answers import NOTES, command_response
 from services.shared.web.bodies import BodyReader, RequestBody, field_error
 from services.shared.web.client_addresses import client_address, counted_client, origin_of
@@ -271,9 +272,11 @@ class Api:
         limit: Limit | None = None,
         allowance: Allowance | None = None,
         verify_guest: VerifyGuest | None = None,
+        open_texts: Callable[[bytes], Awaitable[bytes]] | None = None,
     ) -> None:
         """`limit` applies to each signed-in user, and to each address without a user. `allowance` limits how much a
-        customer has the service store."""
+        customer has the service store. `open_texts` decrypts the encrypted texts in an answer in JSON."""
+        self._open_texts = open_texts
         self.title = title
         self.description = description
         self.endpoints: list[Bound] = []
@@ -383,7 +386,11 @@ class Api:
 
         async def watched(request: web.Request) -> web.StreamResponse:
             try:
-                return await answer(request)
+                response = await answer(request)
+                body = getattr(response, "body", None)
+                if isinstance(body, bytes) and SEALED_TEXT in body:
+                    await self._decrypt(response, body, declared)
+                return response
             except Problem as problem:
                 if problem.code not in all_problems:  # then the API document is wrong
                     log.error("undeclared problem", code=problem.code, method=declared.method, path=declared.path)
@@ -392,6 +399,17 @@ class Api:
                 raise
 
         return watched if uploads is None else uploads.around(watched)
+
+    async def _decrypt(self, response: web.StreamResponse, body: bytes, declared: Endpoint) -> None:
+        """Decrypt the texts in an answer. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
+        if self._open_texts is not None and isinstance(response, web.Response) and "json" in response.content_type:
+            try:
+                response.body = await self._open_texts(body)
+            except kvstore.KvError:
+                if not declared.idempotent:
+                    raise
+                # The usual answer to a failed read would say that nothing has changed.
+                raise Problem("outcome_unknown", "Send the request again, with the same Idempotency-Key") from None
 
     async def _caller(self, request: web.Request, declared: Endpoint) -> Caller:
         header = request.headers.get(AUTHORIZATION)

@@ -11,12 +11,12 @@ from services.tools.audit.order_case import ORDER_CHECKS, Case
 
 @ORDER_CHECKS("erased_address")
 def erased_address(case: Case) -> Iterator[Difference]:
-    """An order of an erased customer has a delivery address only while it is unfinished, and then there is a job that
-    will delete the address."""
+    """An order of an erased customer has a delivery address or readable texts only while it is unfinished, and then
+    there is a job that will delete them."""
     order = case.order
-    if not (order.forget_by_ms and case.has_address):
+    if not (order.forget_by_ms and (case.has_address or order.text_key)):
         return
     if not order.is_under_way:
-        yield Difference(case.key, "no address", f"an address, although the order is {order.state}")
+        yield Difference(case.key, "no address and no texts", f"one of them, although the order is {order.state}")
     elif not case.jobs.has(FORGET_CUSTOMER, str(order.user_id)):
         yield Difference(case.key, f"a job {FORGET_CUSTOMER}/{order.user_id}", "none")

@@ -147,11 +147,11 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
 
     await (await customer.open("/account/data")).submit("export")
     exported = json.loads(customer.html)
-    assert ("new@example.com" in customer.html, len(exported["orders"]), exported["has_more_orders"]) == (
-        True,
-        1,
-        False,
-    )
+    assert (
+        "new@example.com" in customer.html,
+        len(exported["orders"]),
+        exported["orders"][0]["contact"]["ship_to"]["city"],
+    ) == (True, 1, "London")
     await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
     assert "Your account is erased" in customer.text()
     assert (await customer.open("/account")).url.path == "/sign-in"

@@ -63,7 +63,7 @@ async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
     for tail in ("", "/contact", "/payments/1", "/overview"):
         await problem(await get(other + tail, headers=ada.headers), 404, "not_found")
     await problem(await paid.say(ada, f"{other}/cancel", {"reason": "not mine"}), 404, "not_found")
-    for closed in ("/v1/orders", "/v1/carts", "/v1/order-contacts", f"{path}/details"):
+    for closed in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
         await problem(await get(closed, headers=ada.headers), 401, "invalid_token")
     forged = Person(ada.id, "", ada.token.replace(path.rpartition("/")[2], other.rpartition("/")[2]))
     await problem(await get(other, headers=forged.headers), 401, "invalid_token")
@@ -93,7 +93,7 @@ async def test_the_contact_is_encrypted_outlasts_a_new_address_and_can_be_erased
     assert await store.get(address_key(found["order_id"])) is None
 
     own = await paid.did(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
-    listed = (await paid.get("/v1/order-contacts"))["data"]
+    listed = [one["contact"] for one in (await paid.get("/v1/order-exports"))["data"] if one["contact"]]
     assert [(one["order_id"], one["email"], one["bill_to"]) for one in listed] == [(own["id"], "ada@example.com", None)]
 
 

@@ -1,0 +1,124 @@
+"""A customer's data is all of it: the export has each text that was typed, no record has one in clear, and erasure
+takes them all."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+import pytest
+
+from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.order.texts import TYPED, open_texts
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.web.endpoints import Endpoint
+from services.shared.web.tokens import Role
+from services.shared.work import jobs
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import ADDRESS
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS as TYPED_ADDRESS
+from tests.services.test_lost_rights import endpoints
+
+__all__ = ["endpoints"]
+MARK = "call-0171"
+CUP = [{"sku": "cup", "quantity": 1}]
+
+
+def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoints: dict[str, Endpoint]) -> None:
+    """If this fails for a new field that people type, add its name to `TYPED`, and to the test below."""
+    names = {
+        field.name
+        for one in endpoints.values()
+        if one.path.startswith("/v1/orders/{id}/") and one.body is not None and not one.path.endswith("/ship-to")
+        for field in msgspec.structs.fields(one.body)
+        if "pattern=" in str(field.type) and "tuple" not in str(field.type)
+    }
+    assert names - {"text", "token", "provider", "return_url"} == set(TYPED) - {"cancel_reason"}
+
+
+async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> None:
+    paid, admin, typed = pages.paid, await pages.staff(Role.ADMIN), list[str]()
+    buyer = paid.buyer = await paid.shop.register()
+
+    async def send(order: dict[str, Any], path: str, *texts: str, **body: Any) -> None:
+        typed.extend(f'{MARK} "{len(typed) + place}" 茶' for place in range(len(texts)))
+        body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
+        headers = paid.staff.once() | {"If-Match": "*"}
+        for _ in range(2):  # the second answer is the stored one
+            answer = await paid.shop.orders.post(f"/v1/orders/{order['id']}/{path}", json=body, headers=headers)
+            shown = await answer.text()
+            assert (answer.status < 300, "u0001" in shown) == (True, False), shown
+
+    cancelled = await paid.placed({"pot": 1})
+    await send(cancelled, "cancel", "reason")
+    order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARK})
+    await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "transfer"})
+    await paid.payment_becomes(order, "requires_action")
+    await send(order, "payments/1/mark-paid", "reference")
+    await send(order, "notes", "text")
+    await send(order, "shipments", "carrier", "tracking", lines=[{"sku": "cup", "quantity": 4}])
+    await send(order, "shipments/1/lose", "reason", lines=CUP)
+    await send(order, "shipments/1/deliver")
+    await send(order, "shipments", "carrier", "tracking", lines=CUP)
+    await send(order, "shipments/2/take-back", "reason", restocked=CUP)
+    await send(order, "cancel-lines", "reason", lines=[{"sku": "cup", "quantity": 3}])
+    await send(order, "refunds", "reason", amount=1)
+    await send(order, "returns", "reason", lines=CUP)
+    await send(order, "returns/1/reject", "note")
+    await send(order, "returns", "reason", lines=CUP)
+    await send(order, "returns/2/approve", "note")
+
+    stored = b"\n".join([one.key + one.value async for one in pages.store.scan(prefix=b"")])
+    assert MARK.encode() not in stored
+    assert (await open_texts(pages.store, stored)).count(MARK.encode()) > len(typed)  # with their copies
+    await (await admin.open(f"/staff/customers/{buyer.id}")).submit("export")
+    exported = json.dumps(json.loads(admin.html), ensure_ascii=False)
+    assert [text for text in [*typed, MARK] if json.dumps(text, ensure_ascii=False) not in exported] == []
+    assert (
+        await paid.shop.orders.get(f"/v1/order-exports?user_id={buyer.id}", headers=paid.staff.headers)
+    ).status == 403
+
+    await (await admin.open(f"/staff/customers/{buyer.id}")).submit("erase", {"password": "not mine"}, 403)
+    await admin.submit("erase", {"password": PASSWORD})
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(buyer.id), by_ms=now_ms() + 60_000)  # without its ten minutes
+    await pages.store.txn(success=[job])
+
+    async def is_done() -> bool:
+        return await pages.store.get(job.key) is None
+
+    await until(is_done, PATIENCE_S, "the erasure of the orders", poll_s=0.02)
+    await send(order, "returns/2/close", "note")  # typed after the erasure
+    stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
+    assert MARK.encode() not in await open_texts(pages.store, stored)
+    assert MARK not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
+    log = await paid.shop.users.get(
+        f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).at_users
+    )
+    by_admin = {one["action"] for one in (await log.json())["data"] if one["actor"] != buyer.id}
+    assert by_admin == {"exported", "erased"}
+
+
+async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.export._SCANNED", 1)
+    admin = await pages.staff(Role.ADMIN)
+    for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
+        guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+        await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
+        await guest.waits_for("Paid €12.50", "#sums")
+        if is_cancelled:
+            await guest.submit("cancel", {"reason": MARK})
+            await guest.waits_for("The order is cancelled")
+
+    async def reasons(email: str) -> list[str | None]:
+        await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
+        return [one["order"]["cancel_reason"] for one in json.loads(admin.html)["orders"]]
+
+    assert await reasons("ADA@example.com") == [MARK, None]
+    await (await admin.open("/staff/customers")).submit("erase-guest", {"email": "ada@example.com"})
+    assert "Orders erased: 1. Orders that are still open: 1." in admin.text()
+    assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
