@@ -61,6 +61,7 @@ class Memory(Struct):
     """The content of the cookies.
 
     - `form_token`: each form must send it back. Another site cannot know it.
+    - `browser`: each form has it too, but it stays at a sign-in or sign-out. It allows only to show a form again.
     - `guest_cart`: pieces by SKU, until the visitor signs in. Then the order service keeps the cart.
     - `cart_pieces`: the number beside the link to the cart, as it was when the cart was last read.
     - `language`: empty, unless the visitor has chosen one.
@@ -71,6 +72,7 @@ class Memory(Struct):
     """
 
     form_token: str = field(default_factory=_new_form_token)
+    browser: str = field(default_factory=_new_form_token)
     user: SignedIn | None = None
     guest_cart: dict[str, int] = {}
     cart_pieces: int = 0
@@ -94,7 +96,7 @@ class Cookies:
         sent = sent_cookies(request)
         sealed = sent.get(_name(is_https), "").encode(errors="replace")
         try:
-            memory = msgspec.msgpack.decode(_fernet(newest(self._secret)).decrypt(sealed, KEPT_S), type=Memory)
+            memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(sealed, KEPT_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
         for start in _CART_STARTS:
@@ -108,7 +110,7 @@ class Cookies:
         needs are deleted. All are `Lax`, because customers come back from their bank's site."""
         put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_https)
         main = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
-        put(_name(is_https), _fernet(newest(self._secret)).encrypt(main).decode(), max_age=KEPT_S)
+        put(_name(is_https), cipher(self._secret).encrypt(main).decode(), max_age=KEPT_S)
         lines = [f"{sku}:{quantity}" for sku, quantity in memory.guest_cart.items()]
         for start in _CART_STARTS:
             name, text = _cart_name(start, is_https), "|".join(lines[start : start + _LINES_EACH])
@@ -120,6 +122,11 @@ def sent_cookies(request: web.Request) -> dict[str, str]:
     """Return the values of our cookies in a request, by name. `request.cookies` makes an object for each cookie. So a
     stranger's header with thousands of them would stop the process for almost 100 ms."""
     return dict(_OURS.findall(request.headers.get("Cookie", "")))
+
+
+def cipher(secret: Renewed[str]) -> MultiFernet:
+    """Return what encrypts and signs with the present secret."""
+    return _fernet(newest(secret))
 
 
 @lru_cache(maxsize=1)

@@ -12,6 +12,16 @@ Each page has one address, which takes three kinds of request:
 
 A form is accepted only with the token of the visitor's cookie, and only if the browser does not say that another site
 has sent it.
+
+**Typing is never lost**, and a page needs no code for that:
+
+| what has happened | the answer to the form |
+|---|---|
+| it is refused | the page, with all that was typed |
+| its token is old, but it is from our page in this browser | the same. Nothing is done |
+| its author is no longer signed in | the page to sign in, and then the same (`held_forms.py`) |
+| a service is away, or a limit is reached | a button that sends the same form again |
+| the page no longer has the form, or cannot be shown | a list of what was typed, to copy it |
 """
 
 from __future__ import annotations
@@ -35,6 +45,7 @@ from services.contracts.catalogue import PICTURE_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.backend import Refusal
 from services.pages.cookie import Cookies, Memory, sent_cookies
+from services.pages.held_forms import held_form, hold
 from services.pages.live import Streams
 from services.pages.reader import LANGUAGES
 from services.pages.rendering import View, read_style
@@ -58,6 +69,7 @@ _PARTS_MAX: Final = 1000  # of a form with files. The editor has 20 variants of 
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page
+_SIGN_IN_BYTES: Final = 4096  # the other fields of the form to sign in
 _TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
 
 log = structlog.get_logger("services.pages")
@@ -100,7 +112,7 @@ class Router:
         self._cookies = Cookies(site.secret)
         self._streams = Streams()
         self._sent = SentForms()
-        self._uploads = 0
+        self._uploads = {True: 0, False: 0}  # by whether staff send them, so that strangers cannot take their places
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
         """Return the routes of these pages, of the stylesheet, and of the page for all other addresses."""
@@ -117,7 +129,7 @@ class Router:
 
         def remember(response: web.StreamResponse) -> None:
             # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
-            may_write = not page.is_file and (memory is not None or request.method != "POST")
+            may_write = not page.is_file and (memory is not None or request.method != "POST" or _is_from_us(visit))
             if may_write and msgspec.msgpack.encode(visit.memory) != before:
                 self._cookies.write(response, visit.memory, is_https=is_https, sent=sent_cookies(request))
 
@@ -153,10 +165,12 @@ class Router:
             raise Refusal("wrong_host", 421)
         if page.is_file:
             return
-        if self._limit is not None:
-            self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
-        if request.method == "POST":
-            await self._read_form(page, visit)
+        try:
+            if self._limit is not None:
+                self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
+        finally:
+            if request.method == "POST":  # also beyond the limit, so that the answer can have what was typed
+                await self._read_form(page, visit)
 
     async def _answer(self, page: Page, visit: Visit) -> web.Response:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
@@ -183,8 +197,9 @@ class Router:
         if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
             raise Refusal("foreign_form", 403)
         try:
-            if visit.is_staff and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
-                await self._read_upload(visit, page.upload_bytes_max)
+            if page.who is Who.STAFF and request.headers.get("Content-Type", "").startswith("multipart/form-data"):
+                # If the session has ended, the files are dropped, and the other fields are held.
+                await self._read_upload(visit, page.upload_bytes_max if visit.is_staff else 0)
             else:
                 text = (await read_body(request)).decode(errors="replace")
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
@@ -192,15 +207,21 @@ class Router:
             raise Refusal("malformed_request", 400) from None
         has_token = hmac.compare_digest(visit.text("form_token").encode(), visit.memory.form_token.encode())
         if not has_token and not self._sent.has_replaced_token(visit):
-            visit.form = {}
-            raise Refusal("foreign_form", 403)
+            browser = visit.text("author").partition(":")[0]
+            if not (_is_from_us(visit) or hmac.compare_digest(browser.encode(), visit.memory.browser.encode())):
+                visit.form = {}
+                raise Refusal("foreign_form", 403)
+            visit.refusal = Refusal("stale_form" if sent_cookies(request) else "no_cookie", 403)
+        if "held" in visit.form and (held := held_form(visit)) is not None:
+            visit.form, visit.refusal = held, Refusal("held_form", 200)
 
     async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
         """Read a form with files. If they have more than `bytes_max` together, drop them, and still read the other
         fields. So the form can be shown again with all that was typed."""
-        if self._uploads >= _UPLOADS_MAX:
+        is_staff = visit.is_staff
+        if self._uploads[is_staff] >= _UPLOADS_MAX:
             raise Refusal("overloaded", 503)
-        self._uploads += 1
+        self._uploads[is_staff] += 1
         texts_left = _TEXTS_BYTES_MAX
         try:
             async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
@@ -221,7 +242,7 @@ class Router:
                         break
                 raise Refusal("body_too_large", 413)
         finally:
-            self._uploads -= 1
+            self._uploads[is_staff] -= 1
 
 
 async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
@@ -229,6 +250,12 @@ async def _read_part(part: BodyPartReader, bytes_max: int) -> bytes:
     while len(content) <= bytes_max and not part.at_eof():
         content += await part.read_chunk(BODY_BYTES_MAX)
     return bytes(content)
+
+
+def _is_from_us(visit: Visit) -> bool:
+    """Return whether the browser says that one of our own pages has sent the request."""
+    headers = visit.request.headers
+    return headers.get("Sec-Fetch-Site") == "same-origin" or headers.get("Origin") == visit.origin
 
 
 def _wants_stream(request: web.Request) -> bool:
@@ -260,8 +287,10 @@ async def _take_link(visit: Visit) -> None:
 
 async def _run(page: Page, visit: Visit) -> web.Response:
     """Do the action of the form, if there is one, and return the answer. Raises `Refusal`."""
+    if visit.is_others_form:
+        raise Refusal("authentication_required", 401)
     _check_who(page, visit)
-    if visit.request.method == "POST":
+    if visit.request.method == "POST" and visit.refusal is None:
         action = page.actions.get(visit.text("do"))
         if action is None:
             raise Refusal("malformed_request", 400)
@@ -270,13 +299,15 @@ async def _run(page: Page, visit: Visit) -> web.Response:
                 raise Refusal("body_too_large", 413)
             done = await action(visit)
         except Refusal as refusal:
-            if refusal.code in _TOKEN_REFUSED or _can_repeat(visit, refusal):
+            if refusal.code in _TOKEN_REFUSED or (refusal.is_passing and _can_repeat(visit, refusal)):
                 raise
             visit.refusal = Refusal("outdated_form", 409) if refusal.code == "not_found" else refusal
         else:
             return done if isinstance(done, web.Response) else redirect(done or visit.link())
     shown = await page.show(visit)
     if isinstance(shown, web.Response):
+        if visit.refusal is not None and visit.form:  # another page would show neither the reason nor what was typed
+            raise visit.refusal
         return shown
     # A browser would ask for a password of its own at 401.
     status = 200 if visit.refusal is None else 403 if visit.refusal.status == 401 else visit.refusal.status
@@ -286,8 +317,8 @@ async def _run(page: Page, visit: Visit) -> web.Response:
 def _can_repeat(visit: Visit, refusal: Refusal) -> bool:
     """Return whether the visitor is offered to send the same form again, with the same idempotency key. A password or a
     file is never written into a page."""
-    has_secret = bool(visit.uploads) or any("password" in name for name in visit.form)
-    return refusal.is_passing and bool(visit.form) and not has_secret
+    has_secret = bool(visit.uploads) or any(map(visit.is_secret, visit.form))
+    return (refusal.is_passing or refusal.status == 429) and bool(visit.form) and not has_secret
 
 
 def _refusal_of(error: Exception, visit: Visit) -> Refusal:
@@ -302,8 +333,15 @@ def _refusal_of(error: Exception, visit: Visit) -> Refusal:
 
 
 def _failure(visit: Visit, refusal: Refusal) -> web.Response:
+    visit.refusal, visit.is_form_shown = None, False
+    sign_in = f"/sign-in?next={quote(visit.link(), safe='/')}"
+    if visit.is_others_form or (refusal.code in _TOKEN_REFUSED and visit.typed):
+        held, visit.form = hold(visit), {}
+        fits = len(held) < BODY_BYTES_MAX - _SIGN_IN_BYTES
+        view = View("shop/sign_in.html" if fits else "shop/sign_in_beside.html", held=held, sign_in=sign_in)
+        return view.response(visit, 403)
     if refusal.code in _TOKEN_REFUSED:
-        return redirect(f"/sign-in?next={quote(visit.link(), safe='/')}")
+        return redirect(sign_in)
     if refusal.code == "needs_second_factor":
         return redirect(SECOND_FACTOR_PAGE)
     visit.away.clear()

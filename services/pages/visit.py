@@ -37,6 +37,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and c
 _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
+_CHOICES: Final = ("address", "way", "then")  # their values mean nothing to people
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "region", "country", "phone")
 
 
@@ -80,6 +81,8 @@ class Visit:
         self.form: dict[str, str] = {}
         self.uploads: list[bytes] = []
         self.has_too_large_files = False
+        self.is_form_shown = False
+        """Whether the page has the form that was sent. If not, it lists what was typed."""
         self.refusal: Refusal | None = None
         self.away: set[ServiceName] = set()
         """The services without whose answers the page is made. It says so at its top."""
@@ -147,14 +150,14 @@ class Visit:
 
     def take_session(self, granted: SessionBody) -> None:
         """Go on with a new session. The forms get a new token, because somebody else may know the old one."""
-        self.memory = Memory(
-            guest_cart=self.memory.guest_cart, cart_pieces=self.memory.cart_pieces, language=self.memory.language
-        )
+        old = self.memory
+        self.forget_user()
+        self.memory.guest_cart, self.memory.cart_pieces = old.guest_cart, old.cart_pieces
         self.take_tokens(granted)
 
     def forget_user(self) -> None:
-        """Forget everything about the visitor, except for the language."""
-        self.memory = Memory(language=self.memory.language)
+        """Forget everything about the visitor, except for the browser and its language."""
+        self.memory = Memory(browser=self.memory.browser, language=self.memory.language)
         self.set_user(None)
 
     @property
@@ -224,6 +227,42 @@ class Visit:
         return own_address(str(self.request.rel_url.with_query(query)))
 
     # --- the form -----------------------------------------------------------------------------------------------------
+
+    @property
+    def author(self) -> str:
+        """The last hidden field of each form: the browser, and the user or 0."""
+        return f"{self.memory.browser}:{self.user.user_id if self.user is not None else 0}"
+
+    @property
+    def is_others_form(self) -> bool:
+        """Whether the form has something that a user has typed who is not signed in now."""
+        author = self.text("author").partition(":")[2]
+        return author not in ("0", self.author.partition(":")[2]) and bool(self.typed) and "held" not in self.form
+
+    @property
+    def typed(self) -> list[str]:
+        """The values of the fields that the visitor has filled in, without secrets and choices."""
+        names = list(self.form)
+        shown = names[names.index("author") + 1 :] if "author" in names else []
+        texts = (self.text(name) for name in shown if not self.is_secret(name) and name not in _CHOICES)
+        return [text for text in texts if text not in ("", "on")]
+
+    def is_secret(self, name: str) -> bool:
+        """Return whether a field must never be written into a page: a password, or the code that comes with one."""
+        return "password" in name or (name == "code" and "password" in self.form)
+
+    def shows(self, form_id: str) -> bool:
+        """Note that the page has this form. Return whether it is the one that was sent."""
+        is_sent = self.form.get("form") == form_id
+        self.is_form_shown |= is_sent
+        return is_sent
+
+    def etag(self, form_id: str, present: str) -> str:
+        """Return the version that a form is for. A form that comes back keeps its old one, until the visitor was told
+        of the change. Otherwise it would overwrite that change unseen."""
+        is_told = self.refusal is not None and self.refusal.code in ("precondition_failed", "outdated_form")
+        is_kept = self.refusal is not None and not is_told and self.form.get("form") == form_id
+        return self.form.get("etag", present) if is_kept else present
 
     @staticmethod
     def new_key() -> str:

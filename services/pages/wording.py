@@ -1,7 +1,7 @@
 """The words for the codes of the services: states, events, refusals, and reasons for attention.
 
 `N_` marks a message for the catalogue. It is translated when it is shown. If a newer service sends a code that is
-missing here, the page shows the code, or the service's own English sentence.
+missing here, a refusal gets a general sentence. A page never shows the service's own words for a refusal.
 """
 
 from __future__ import annotations
@@ -166,6 +166,11 @@ REFUSALS: Final = {
         "Products, carts and orders are not available at the moment. You can still sign in and manage your account."
     ),
     "foreign_form": N_("This form is too old, or it came from another site. Open the page again. Cookies must be on."),
+    "stale_form": N_(
+        "Nothing was done, because you have signed in or out meanwhile. Check the form, and send it again."
+    ),
+    "no_cookie": N_("Nothing was done, because your browser sent no cookie. Allow cookies, and send the form again."),
+    "held_form": N_("Here is what you have typed. Check it, choose any files again, and send the form."),
     "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
     "outdated_form": _OUTDATED,
     "no_pieces": N_("Choose at least one piece."),
@@ -201,7 +206,10 @@ REFUSALS: Final = {
         " again."
     ),
     "refund_unclear": N_("Choose one: products and shipping costs, or goodwill, or all that is left."),
-    "precondition_failed": N_("Somebody else has changed this meanwhile. Open the page again to see that change."),
+    "precondition_failed": N_(
+        "Somebody else has changed this meanwhile, so nothing was saved. Open the page in another tab to see that"
+        " change. If you send the form again, it replaces the change."
+    ),
     "idempotency_key_reused": _OUTDATED,
     "order_state": N_("The state of the order does not allow this any more."),
     "wrong_credentials": N_("The email or the password is wrong."),
@@ -233,6 +241,15 @@ REFUSALS: Final = {
     "documents_waiting": N_("Some invoices of these days have no number yet. Check that a worker is running."),
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
     "country_fixed": N_("Tax and shipping were calculated for another country. Cancel the order, and order again."),
+    "unknown_product": N_("There is no such product."),
+    "stock_too_large": N_("The stock cannot be this large."),
+    "total_too_large": LINE_PROBLEMS["total_too_large"],
+    "cart_empty": N_("Your cart is empty"),
+    "too_many_carts": N_("You have too many carts. Order one of them first."),
+    "too_many_refunds": N_("The order cannot have more refunds."),
+    "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
+    "not_paid": N_("These goods are not paid yet."),
+    "no_delivery_address": N_("The order has no delivery address. Add one first."),
     "too_many_notes": N_("The order cannot have more notes."),
     "amount_not_due": N_(
         "Another amount is due. If more has come, send the difference back. If less has come, wait for the rest."
@@ -243,6 +260,7 @@ REFUSALS: Final = {
     "internal": N_("The shop has made a mistake. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
     **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable"), _AWAY),
+    **dict.fromkeys(("provider_unavailable", "body_timeout"), _AWAY),
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
 }
 _FIELD_ERRORS: Final = {
@@ -257,6 +275,7 @@ _FIELD_ERRORS: Final = {
     "ends_too_early": N_("The end must come after the start."),
     "invalid_code": N_("Use letters from A to Z, digits and hyphens. At most 40."),
     "code_taken": N_("A coupon with this code exists already."),
+    "needs_tax_id": N_("Type a VAT id or a tax number."),
     "invalid_number": N_("Type a whole number."),
     "invalid_amount": N_("Type an amount such as 12.50, without separators for thousands."),
     "invalid_phone": N_("Type a phone number with its area code. For another country, begin with +."),
@@ -280,6 +299,13 @@ LEGAL_TEXTS: Final = {
 def refusal_text(refusal: Refusal) -> str:
     """Return the message for a refusal."""
     return REFUSALS.get(refusal.code, N_("The shop has refused this."))
+
+
+def page_text(refusal: Refusal, names: Container[str]) -> str:
+    """Return the message at the top of a page whose form has the fields with these names."""
+    if refusal.code in _OF_FIELDS and not any(field_of(error) in names for error in refusal.errors):
+        return N_("One of the values is not allowed. Check what you have typed.")
+    return refusal_text(refusal)
 
 
 def failure_text(flow: str, failure: str) -> str:
@@ -309,11 +335,6 @@ def field_text(refusal: Refusal, name: str, typed: str) -> str:
 def is_refused(refusal: Refusal | None, name: str) -> bool:
     """Return whether a refusal names this field."""
     return refusal is not None and any(field_of(error) == name for error in refusal.errors)
-
-
-def is_told_by_field(refusal: Refusal, names: Container[str]) -> bool:
-    """Return whether one of the fields with these names gets the whole message of a refusal."""
-    return refusal.code in _OF_FIELDS and any(field_of(error) in names for error in refusal.errors)
 
 
 def field_of(error: FieldError) -> str:

@@ -55,7 +55,7 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         return redirect(f"/orders/{unpaid.id}")
     # If only the country is wrong, the customer can choose another one here.
     if cart is None or not (cart.can_be_ordered or cart.problem) or any(line.problem for line in cart.lines):
-        return await show_cart(visit) if visit.refusal is not None else redirect("/cart")
+        return await show_cart(visit) if visit.form else redirect("/cart")
     country = visit.memory.country or countries.home or visit.reader.country
     return View(
         "shop/checkout.html",

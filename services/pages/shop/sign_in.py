@@ -28,7 +28,7 @@ async def show_recovery(visit: Visit) -> View:
     return View("shop/recovery.html")
 
 
-async def sign_in(visit: Visit) -> str:
+async def sign_in(visit: Visit) -> str | web.Response:
     credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
     granted = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
     guest = visit.memory
@@ -41,10 +41,13 @@ async def sign_in(visit: Visit) -> str:
         await visit.optional(visit.orders, users_cart(visit))
     if granted.needs_second_factor:
         return SECOND_FACTOR_PAGE
-    return own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
+    following = own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
+    if visit.text("held"):  # with 307, the browser sends this form there, and that page takes only `held` from it
+        return web.Response(status=307, headers={"Location": following})
+    return following
 
 
-async def register(visit: Visit) -> str:
+async def register(visit: Visit) -> str | web.Response:
     body = {
         "email": visit.text("email"),
         "password": visit.password(),

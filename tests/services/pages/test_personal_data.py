@@ -57,7 +57,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     cancelled = await paid.placed({"pot": 1})
     await send(cancelled, "cancel", "reason")
     order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARK})
-    await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "transfer"})
+    await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "requires_action")
     await send(order, "payments/1/mark-paid", "reference")
     await send(order, "notes", "text")

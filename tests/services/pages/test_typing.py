@@ -1,0 +1,153 @@
+"""Typing is never lost, nobody else gets it, and no page shows the words of the API."""
+
+from __future__ import annotations
+
+import secrets
+
+import pytest
+
+from services.pages import routing, wording
+from services.pages.backend import Refusal
+from services.shared.problems import PROBLEMS
+from services.shared.web.limits import Limit
+from services.shared.web.tokens import Role
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+
+ADA, BOB = "ada@example.com", "bob@example.com"
+FROM_OUR_PAGE = {"Sec-Fetch-Site": "same-origin"}
+# No page sends a request that gets one of these, or the router answers it by itself.
+NEVER_SHOWN = {
+    *("malformed_json", "unsupported_media_type", "method_not_allowed", "precondition_required", "too_many_streams"),
+    *("authentication_required", "invalid_token", "token_expired", "invalid_refresh_token", "refresh_token_reused"),
+    *("idempotency_key_required", "invalid_idempotency_key", "invalid_webhook", "events_missing", "cursor_expired"),
+    *("cursor_unknown", "too_many_subscriptions", "no_webhooks", "shutting_down", "store_unavailable"),
+}
+
+
+def other_tab(visitor: Visitor) -> Visitor:
+    return Visitor(visitor.session, visitor.url)
+
+
+async def at_checkout(visitor: Visitor) -> Visitor:
+    return await (await visitor.put_into_cart("cup")).open("/checkout")
+
+
+async def test_the_checkout_waits_for_its_author_and_for_nobody_else(pages: Pages) -> None:
+    await pages.customer(BOB)
+    ada = await at_checkout(await pages.customer(ADA))
+    await (await other_tab(ada).open("/")).submit("sign-out")
+    await ada.submit("order", ADDRESS, 403)
+    assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
+    await ada.submit("sign-in", {"email": ADA, "password": "a wrong one"}, 403)
+    await ada.submit("sign-in", {"email": BOB, "password": PASSWORD}, 403)
+    assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
+    await ada.submit("sign-in", {"email": ADA, "password": PASSWORD})
+    assert (ada.fields("order").items() >= ADDRESS.items(), PASSWORD in ada.html) == (True, False)
+    assert await pages.paid.stock_of("cup") == (10, 0, 0)  # nothing was ordered yet
+    assert "Your order is placed" in (await ada.submit("order")).text()
+
+
+async def test_a_form_comes_back_after_its_session_was_ended_on_another_device(pages: Pages) -> None:
+    ada = await (await pages.customer(ADA)).open("/account/settings")
+    await (await (await (await pages.guest()).sign_in(ADA)).open("/account/settings")).submit("end-others")
+    await ada.submit("email", {"email": "new@example.com", "password": PASSWORD}, 403)
+    await ada.submit("sign-in", {"email": ADA, "password": PASSWORD})
+    assert [ada.fields("email")[name] for name in ("email", "password")] == ["new@example.com", ""]
+
+
+async def test_a_sign_in_in_another_tab_keeps_the_form_and_its_version(pages: Pages) -> None:
+    await pages.customer(ADA)
+    ada = await at_checkout(await pages.guest())
+    await other_tab(ada).sign_in(ADA)
+    await ada.submit("order", {**ADDRESS, "email": ADA}, 403)
+    assert ada.fields("order").items() >= ADDRESS.items()
+
+    await ada.open("/account/settings")
+    await (await (await other_tab(ada).sign_in(ADA)).open("/account/settings")).submit("profile", {"name": "First"})
+    await ada.submit("profile", {"name": "Second"}, 403)
+    await ada.submit("profile", status=412)  # the other change is not overwritten unseen
+    assert (await ada.submit("profile")).fields("profile")["name"] == "Second"
+
+
+async def test_a_strangers_form_is_not_even_shown(pages: Pages) -> None:
+    victim, thief = await pages.customer(), await at_checkout(await pages.guest())
+    await victim.request("POST", thief.url, data=thief.fields("order", ADDRESS))
+    assert (victim.status, "Bell Yard" in victim.html) == (403, False)
+
+
+async def test_a_browser_that_has_lost_its_cookie_gets_a_new_one(pages: Pages) -> None:
+    guest = await (await pages.guest(**FROM_OUR_PAGE)).open("/register")
+    guest.session.cookie_jar.clear()
+    await guest.submit("register", {"name": "Ada", "email": ADA, "password": PASSWORD}, 403)
+    assert "Welcome" in (await guest.submit("register", {"password": PASSWORD})).text()
+
+
+async def test_a_form_that_is_gone_leaves_its_text_and_a_limit_leaves_a_button(pages: Pages) -> None:
+    ada = await at_checkout(await pages.customer())
+    tab = await other_tab(ada).open()
+    await tab.submit("order", ADDRESS)
+    await ada.submit("order", ADDRESS | {"line1": "7 Other Road"}, 409)
+    assert "7 Other Road" in ada.text("#typed")
+
+    await ada.open("/account/addresses")
+    with pytest.MonkeyPatch.context() as patch:
+        used_up = Limit(0.001, 1)
+        used_up.take(int(ada.fields("add")["author"].partition(":")[2]))
+        admit = routing.Router._admit
+        patch.setattr(routing.Router, "_admit", lambda self, *a: setattr(self, "_limit", used_up) or admit(self, *a))
+        await ada.submit("add", ADDRESS, 429)
+    assert ada.page.select("main form input[value='12 Bell Yard']")
+
+
+async def test_a_large_form_with_files_survives_a_sign_out(pages: Pages) -> None:
+    await pages.staff(Role.ADMIN)
+    admin = await (await (await pages.guest()).sign_in("admin-1@example.com")).open("/staff/customers")
+    text = secrets.token_urlsafe(80_000)
+    fields = admin.fields("export-guest", {"email": text})
+    await (await other_tab(admin).open("/")).submit("sign-out")
+    await admin.request("POST", admin.url, data=fields | {"file": b"picture"})
+    held = admin.fields("continue")
+    await other_tab(admin).sign_in("admin-1@example.com")
+    await admin.request("POST", admin.url, data=held | {"file": b""})
+    assert admin.fields("export-guest")["email"] == text
+
+
+def test_each_problem_has_a_sentence() -> None:
+    assert set(PROBLEMS) - set(wording.REFUSALS) - NEVER_SHOWN == set()
+
+
+async def test_bad_values_in_any_form_come_back_without_the_words_of_the_api(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = await (await pages.staff(Role.ADMIN)).buy({"pot": 1})
+    await admin.waits_for("Paid €40.00", "#sums")
+    order = admin.url.path
+    await admin.put_into_cart("cup")
+    words: list[str] = []
+    init = Refusal.__init__
+
+    def noting(self: Refusal, *arguments: object, **more: object) -> None:
+        init(self, *arguments, **more)  # type: ignore[arg-type]
+        words.extend(filter(None, [self.detail, *(error.message for error in self.errors)]))
+        words.extend([self.code] if "_" in self.code else [])
+
+    monkeypatch.setattr(Refusal, "__init__", noting)
+    linked = {str(link["href"]) for link in (await admin.open("/staff")).page.select("main nav a[href^='/staff']")}
+    others = ["/register", "/checkout", "/account/addresses", "/account/settings", "/staff/new-product"]
+    bad, tried = "\u202e<" + "x" * 600, 0
+    for path in [*sorted(linked), *others, order, f"/staff{order}"]:
+        forms = (await admin.open(path)).page.select("main form[method=post][id]")
+        for form, fields in [(form, admin.fields(str(form["id"]))) for form in forms]:
+            names = [str(one["name"]) for one in form.select("textarea, input[type=text]")]
+            if not names:
+                continue
+            words.clear()
+            await admin.request("POST", admin.url.with_path(path), data=fields | dict.fromkeys(names, bad))
+            said, where = admin.text("body"), (path, form["id"])
+            assert 400 <= admin.status < 500, where
+            assert [one for one in words if one in said] == [], where
+            assert {admin.fields(str(form["id"]))[name] for name in names} == {bad}, where
+            tried += 1
+    assert tried >= 15
