@@ -244,7 +244,7 @@ REFUSALS: Final = {
     "unknown_product": N_("There is no such product."),
     "stock_too_large": N_("The stock cannot be this large."),
     "total_too_large": LINE_PROBLEMS["total_too_large"],
-    "cart_empty": N_("Your cart is empty"),
+    "cart_empty": N_("Your cart is empty."),
     "too_many_carts": N_("You have too many carts. Order one of them first."),
     "too_many_refunds": N_("The order cannot have more refunds."),
     "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),

@@ -59,7 +59,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARK})
     await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "requires_action")
-    await send(order, "payments/1/mark-paid", "reference")
+    await send(order, "payments/1/mark-paid", "reference", amount=order["total"])
     await send(order, "notes", "text")
     await send(order, "shipments", "carrier", "tracking", lines=[{"sku": "cup", "quantity": 4}])
     await send(order, "shipments/1/lose", "reason", lines=CUP)

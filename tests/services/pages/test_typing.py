@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import secrets
 
 import pytest
@@ -107,10 +108,10 @@ async def test_a_large_form_with_files_survives_a_sign_out(pages: Pages) -> None
     text = secrets.token_urlsafe(80_000)
     fields = admin.fields("export-guest", {"email": text})
     await (await other_tab(admin).open("/")).submit("sign-out")
-    await admin.request("POST", admin.url, data=fields | {"file": b"picture"})
+    await admin.request("POST", admin.url, data=fields | {"file": io.BytesIO(b"picture")})
     held = admin.fields("continue")
     await other_tab(admin).sign_in("admin-1@example.com")
-    await admin.request("POST", admin.url, data=held | {"file": b""})
+    await admin.request("POST", admin.url, data=held | {"file": io.BytesIO()})
     assert admin.fields("export-guest")["email"] == text
 
 
@@ -139,15 +140,18 @@ async def test_bad_values_in_any_form_come_back_without_the_words_of_the_api(
     bad, tried = "\u202e<" + "x" * 600, 0
     for path in [*sorted(linked), *others, order, f"/staff{order}"]:
         forms = (await admin.open(path)).page.select("main form[method=post][id]")
-        for form, fields in [(form, admin.fields(str(form["id"]))) for form in forms]:
+        shown = admin.html
+        for form in forms:
             names = [str(one["name"]) for one in form.select("textarea, input[type=text]")]
             if not names:
                 continue
+            admin.html = shown
+            fields = admin.fields(str(form["id"]))
             words.clear()
             await admin.request("POST", admin.url.with_path(path), data=fields | dict.fromkeys(names, bad))
             said, where = admin.text("body"), (path, form["id"])
             assert 400 <= admin.status < 500, where
             assert [one for one in words if one in said] == [], where
-            assert {admin.fields(str(form["id"]))[name] for name in names} == {bad}, where
+            assert dict.fromkeys(names, bad).items() <= admin.fields(str(form["id"])).items(), where
             tried += 1
     assert tried >= 15
