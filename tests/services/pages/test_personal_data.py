@@ -50,7 +50,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
         body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
         headers = paid.staff.once() | {"If-Match": "*"}
         for _ in range(2):  # the second answer is the stored one
-            answer = await paid.shop.orders.post(f"/v1/orders/{order['id']}/{path}", json=body, headers=headers)
+            answer = await paid.shop.orders.post(f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers)
             shown = await answer.text()
             assert (answer.status < 300, "u0001" in shown) == (True, False), shown
 
