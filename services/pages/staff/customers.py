@@ -15,7 +15,7 @@ from services.contracts.users import AccountForStaffBody, ErasureBody
 from services.pages.backend import Refusal, Reply, wrong_field
 from services.pages.data_export import export_account, export_guest, guest_orders
 from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.routing import Action, Page, Who
 from services.pages.shop.orders import ID
 from services.pages.visit import Visit
 from services.pages.wording import N_, ROLES
@@ -153,7 +153,7 @@ async def erase_guest(visit: Visit) -> None:
     visit.say(message, erased=erased, left=left)
 
 
-_ACTIONS: Final = {
+_ACTIONS: Final[dict[str, Action]] = {
     "export": export,
     "erase": erase,
     "role": change_role,
