@@ -17,9 +17,10 @@ from services.pages.cookie import HEADER_BYTES_MAX
 from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
-from services.pages.shop import account, cart, checkout, orders, products, second_factor, sign_in, terms
-from services.pages.staff import audit, customers, overview, prices, setup
+from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
+from services.pages.staff import audit, categories, customers, overview, prices, setup
 from services.pages.staff import orders as staff_orders
+from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
 from services.pages.visit import Backends, Site
 from services.shared.customer_keys import beside
@@ -35,6 +36,7 @@ _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it withou
 _ASK_AGAIN_S = 1.0  # the pages may start before the order service, and should soon show the shop's name
 _PARTS = (
     products,
+    product,
     cart,
     checkout,
     terms,
@@ -46,6 +48,8 @@ _PARTS = (
     setup,
     staff_orders,
     staff_products,
+    staff_product,
+    categories,
     prices,
     documents,
     customers,

@@ -58,9 +58,14 @@ class Refusal(Exception):
         self.is_passing = is_passing
 
 
+def pointer_to(name: str) -> str:
+    """Return the JSON pointer to a field of a form. Its name may have a SKU, and so a slash."""
+    return "/" + name.replace("~", "~0").replace("/", "~1")
+
+
 def wrong_field(name: str, code: str) -> Refusal:
     """Return the refusal of one field of a form."""
-    return Refusal("invalid_body", errors=(FieldError(f"/{name}", code, ""),))
+    return Refusal("invalid_body", errors=(FieldError(pointer_to(name), code, ""),))
 
 
 class Reply(Struct, frozen=True):

@@ -9,7 +9,8 @@ The secret makes no session. A cookie is worth only as much as the tokens in it,
 So a thief of the secret also needs somebody's cookie.
 
 The cart of a guest is too large for one cookie. So it is in up to five more: `cup:2|tray:1`. They are plain text,
-because a guest may put anything into the cart anyway. Each has whole lines, so it can be read without the others.
+because a guest may put anything into the cart anyway. Each has whole lines, so it can be read without the others. A
+SKU is written as in an address: `a%2Fb` for `a/b`.
 """
 
 from __future__ import annotations
@@ -21,23 +22,23 @@ import secrets
 from collections.abc import Container
 from functools import lru_cache, partial
 from typing import Final
+from urllib.parse import unquote
 
 import msgspec
 from aiohttp import web
 from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
-from services.contracts.catalogue import ONE_SKU, QUANTITY_MAX
+from services.contracts.catalogue import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, escaped
 from services.contracts.orders import LINES_MAX
 from services.shared.private_files import Renewed, newest
 from services.shared.web.tokens import Role
 
 KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
-# A browser keeps 4,096 bytes of a cookie. A line has at most 73: the longest SKU, the largest quantity, and two marks.
-_LINES_EACH: Final = 50
-_CART_STARTS: Final = range(0, LINES_MAX, _LINES_EACH)
-_CART_LINE: Final = re.compile(rf"({ONE_SKU}):([1-9][0-9]{{0,6}})")
-HEADER_BYTES_MAX: Final = 4096 * (1 + len(_CART_STARTS))  # a browser sends all cookies in one header
+_CART_BYTES_EACH: Final = 3900  # a browser keeps 4,096 bytes of a cookie, with its name and its attributes
+_CART_COOKIES: Final = 5  # room for the most lines, if their SKUs have up to 64 letters and digits
+_CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+):([1-9][0-9]{0,6})")
+HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES)  # a browser sends all cookies in one header
 _OURS: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
 
 
@@ -99,10 +100,11 @@ class Cookies:
             memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(sealed, KEPT_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
-        for start in _CART_STARTS:
-            text = sent.get(_cart_name(start, is_https), "")
-            for line in filter(None, map(_CART_LINE.fullmatch, text.split("|", _LINES_EACH)[:_LINES_EACH])):
-                memory.guest_cart[line[1]] = min(int(line[2]), QUANTITY_MAX)
+        texts = (sent.get(_cart_name(number, is_https), "")[:_CART_BYTES_EACH] for number in range(_CART_COOKIES))
+        lines = "|".join(filter(None, texts)).split("|", LINES_MAX)[:LINES_MAX]
+        for line in filter(None, map(_CART_LINE.fullmatch, lines)):
+            if re.fullmatch(SKU_PATTERN, sku := unquote(line[1])) and len(sku) <= SKU_CHARS_MAX:
+                memory.guest_cart[sku] = min(int(line[2]), QUANTITY_MAX)
         return memory
 
     def write(self, response: web.StreamResponse, memory: Memory, *, is_https: bool, sent: Container[str] = ()) -> None:
@@ -111,11 +113,27 @@ class Cookies:
         put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_https)
         main = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
         put(_name(is_https), cipher(self._secret).encrypt(main).decode(), max_age=KEPT_S)
-        lines = [f"{sku}:{quantity}" for sku, quantity in memory.guest_cart.items()]
-        for start in _CART_STARTS:
-            name, text = _cart_name(start, is_https), "|".join(lines[start : start + _LINES_EACH])
+        texts = _cart_texts(memory.guest_cart)
+        for number in range(_CART_COOKIES):
+            name, text = _cart_name(number, is_https), texts[number] if number < len(texts) else ""
             if text or name in sent:
                 put(name, text, max_age=KEPT_S if text else 0)
+
+
+def cart_fits(cart: dict[str, int]) -> bool:
+    """Return whether the cookies have room for this cart of a guest."""
+    return len(_cart_texts(cart)) <= _CART_COOKIES
+
+
+def _cart_texts(cart: dict[str, int]) -> list[str]:
+    texts: list[str] = []
+    for sku, quantity in cart.items():
+        line = f"{escaped(sku)}:{quantity}"
+        if texts and len(texts[-1]) + len(line) < _CART_BYTES_EACH:
+            texts[-1] += f"|{line}"
+        else:
+            texts.append(line)
+    return texts
 
 
 def sent_cookies(request: web.Request) -> dict[str, str]:
@@ -139,5 +157,5 @@ def _name(is_https: bool) -> str:
     return "__Host-shop" if is_https else "shop"  # with this prefix, a neighbouring domain cannot set the cookie
 
 
-def _cart_name(start: int, is_https: bool) -> str:
-    return f"{_name(is_https)}-cart-{start}"
+def _cart_name(number: int, is_https: bool) -> str:
+    return f"{_name(is_https)}-cart-{number}"

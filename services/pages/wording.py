@@ -175,6 +175,14 @@ REFUSALS: Final = {
     "outdated_form": _OUTDATED,
     "no_pieces": N_("Choose at least one piece."),
     "sku_taken": N_("A product with this SKU exists already."),
+    "handle_taken": N_("Another product has this address."),
+    "no_variants": N_("A product needs at least one variant. To stop selling it, switch off “For sale”."),
+    "product_too_large": N_(
+        "The product would be too large. Shorten its description, or use fewer variants or pictures."
+    ),
+    "category_taken": N_("There is a category with this name at this place already."),
+    "category_not_empty": N_("There are categories inside of this one. Move or remove them first."),
+    "too_many_categories": N_("There would be too many categories, or too many levels of them."),
     "unknown_node": N_("The cluster has no such node."),
     "node_down": N_("This node is down already."),
     "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
@@ -282,10 +290,12 @@ _FIELD_ERRORS: Final = {
     "invalid_postal_code": N_("This is not a postal code of this country."),
     "other_region": N_("This postal code belongs to another state or province. Check both."),
     "invalid_region": N_("This is not a region of this country."),
-    "invalid_category": N_("Use small letters from a to z, digits and hyphens."),
+    "duplicate": N_("This is there twice. Each option needs its own name, and each variant its own SKU and values."),
+    "too_many_variants": N_("A product can have at most 250 variants."),
+    "other_digits": N_("This currency has another number of decimals. Type one price for all variants."),
 }
 # These refusals are about one field, though they do not name it.
-_FIELD_OF: Final = {"email_taken": "email", "sku_taken": "sku"}
+_FIELD_OF: Final = {"email_taken": "email"}
 
 # For each legal page: its title, and what its writer should put into it.
 LEGAL_TEXTS: Final = {
@@ -339,12 +349,8 @@ def is_refused(refusal: Refusal | None, name: str) -> bool:
 
 def field_of(error: FieldError) -> str:
     """Return the name of the field in a form. It is the last part of the pointer into the service's body."""
-    return (BILLING if error.pointer.startswith("/bill_to/") else "") + error.pointer.rpartition("/")[2]
-
-
-def category_name(category: str) -> str:
-    """Return a category as people read it: "Coffee and tea" for `coffee-and-tea`."""
-    return category.replace("-", " ").capitalize()
+    name = error.pointer.rpartition("/")[2].replace("~1", "/").replace("~0", "~")
+    return (BILLING if error.pointer.startswith("/bill_to/") else "") + name
 
 
 def device_name(user_agent: str) -> str:

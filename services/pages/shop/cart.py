@@ -8,10 +8,11 @@ from typing import Final
 
 from services.contracts.addresses import COUNTRIES
 from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem, QuoteBody
-from services.contracts.catalogue import QUANTITY_MAX, ProductBody
+from services.contracts.catalogue import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
 from services.contracts.orders import LINES_MAX, LineItem, OrderBody
 from services.contracts.price_tables import ONE_CODE, CountriesBody
 from services.pages.backend import Refusal, wrong_field
+from services.pages.cookie import cart_fits
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import Page
@@ -22,6 +23,17 @@ from services.shared.web import paging
 
 _CODE: Final = re.compile(ONE_CODE)
 _NOT_ALL_STAYED: Final = N_("Some products could not stay in your cart. Please check it.")
+
+
+def sku_path(sku: str) -> str:
+    """Return the path of a SKU at the order service. Raises `Refusal` if the text cannot be one, such as `..`."""
+    if len(sku) > SKU_CHARS_MAX or not re.fullmatch(SKU_PATTERN, sku):
+        raise Refusal("not_found", 404)
+    return f"/v1/products/{escaped(sku)}"
+
+
+async def read_sku(visit: Visit, sku: str) -> SkuBody:
+    return await visit.orders.get(sku_path(sku), SkuBody)
 
 
 async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
@@ -93,8 +105,8 @@ async def show_cart(visit: Visit) -> View:
 
 
 async def add(visit: Visit) -> str:
-    """Add pieces of this page's product to the cart."""
-    product = await visit.orders.get(f"/v1/products/{visit.part('sku')}", ProductBody)
+    """Add pieces of the variant that the page showed to the cart."""
+    product = await read_sku(visit, visit.text("sku"))
     cart, quote = await users_cart(visit), await _guests_cart(visit)
     if quote is not None and quote.currency not in (None, product.currency):
         raise Refusal("mixed_currencies")
@@ -147,7 +159,7 @@ async def _set_lines(
         raise Refusal("too_many_pieces")
     if visit.user is None:
         lines = {name: count for name, count in (visit.memory.guest_cart | quantities).items() if count}
-        if len(lines) > LINES_MAX:
+        if len(lines) > LINES_MAX or not cart_fits(lines):
             raise Refusal("too_many_lines", 409)
         visit.memory.guest_cart, visit.memory.cart_pieces = lines, sum(lines.values())
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from services.contracts.catalogue import ProductBody
+from services.contracts.catalogue import SkuBody
 from services.contracts.invoices import Invoicing
 from services.pages.order_view import (
     cancel_order,
@@ -17,7 +17,7 @@ from services.pages.order_view import (
 )
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.shop.cart import refill
+from services.pages.shop.cart import refill, sku_path
 from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_picture, ways_to_pay
 from services.pages.visit import Visit
 from services.pages.wording import N_
@@ -28,9 +28,9 @@ _PICTURES_MAX: Final = 10  # each needs a request. Further lines of an order hav
 
 async def show_order(visit: Visit) -> View:
     view = await read_order(visit)
-    paths = (f"/v1/products/{line.sku}" for line in view.order.lines[:_PICTURES_MAX])
-    found = await asyncio.gather(*(visit.orders.find(path, ProductBody) for path in paths))
-    products = {product.sku: product for product in found if product is not None}
+    paths = (sku_path(line.sku) for line in view.order.lines[:_PICTURES_MAX])
+    found = await asyncio.gather(*(visit.orders.find(path, SkuBody) for path in paths))
+    pictures = {sold.sku: sold.picture for sold in found if sold is not None}
     may_erase = view.is_of_guest and view.documents
     invoicing = await visit.orders.find("/v1/invoicing", Invoicing) if may_erase else None
     ways = (
@@ -42,7 +42,7 @@ async def show_order(visit: Visit) -> View:
         "shop/order.html",
         view=view,
         invoicing=invoicing,
-        products=products,
+        pictures=pictures,
         ways=ways,
         qr_picture=qr_picture(view.payment),
     )

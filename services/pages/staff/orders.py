@@ -11,7 +11,7 @@ from services.contracts import credit
 from services.contracts.orders import NoteBody, OrderBody, PaymentMethodBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
-from services.pages.backend import Refusal
+from services.pages.backend import Refusal, pointer_to
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -139,7 +139,7 @@ async def refund(visit: Visit) -> None:
     try:
         await visit.command(order_path(visit, "/refunds"), body)
     except Refusal as refusal:  # otherwise the `amount` of a line would mark the field for goodwill
-        fields = {f"/lines/{place}/amount": f"/reduction:{line['sku']}" for place, line in enumerate(lines)}
+        fields = {f"/lines/{place}/amount": pointer_to(f"reduction:{line['sku']}") for place, line in enumerate(lines)}
         refusal.errors = tuple(replace(one, pointer=fields.get(one.pointer, one.pointer)) for one in refusal.errors)
         raise
     if body["to_credit"]:

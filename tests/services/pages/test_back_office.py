@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import io
 from contextlib import AsyncExitStack
 from datetime import timedelta
 from pathlib import Path
 
-import aiohttp
 import pytest
 
 import kvstore
@@ -16,7 +14,6 @@ from services.shared.store.owners import Service
 from services.shared.web import audit_api
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
-from services.tools.seed.drawings import picture_for
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
@@ -129,34 +126,6 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
 
 
-async def test_a_product_gets_its_price_stock_and_picture(pages: Pages) -> None:
-    staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
-    await staff.submit("create", {"sku": "CUP", "name": "A vase", "price": "1500", "currency": "JPY"}, 409)
-    await staff.submit("create", {"sku": "vase", "category": "Living room"})
-    await staff.submit("stock", {"delta": -1, "reason": "broken"}, 409)
-    await staff.submit("stock", {"delta": 3, "reason": "a delivery"})
-    assert staff.text("#on-hand") == "3"
-    for content, status in ((b"not a picture", 422), (bytes(9 * 2**20), 413), (picture_for("A cup"), 200)):
-        form = aiohttp.FormData(staff.fields("picture", {"file": None}))
-        form.add_field("file", io.BytesIO(content), filename="vase.png")
-        assert (await staff.request("POST", staff.url, data=form)).status == status
-
-    await guest.open("/?category=living-room")
-    assert guest.text(".products") == "A vase ¥1,500"
-    async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as picture:
-        assert (picture.content_type, "immutable" in picture.headers["Cache-Control"]) == ("image/webp", True)
-    async with aiohttp.request("GET", picture.url, headers={"If-None-Match": picture.headers["ETag"]}) as again:
-        assert (again.status, again.cookies) == (304, {})
-
-    older = staff.fields("save")
-    await staff.submit("save", {"price": "1600"})
-    assert (await staff.request("POST", staff.url, data=older)).status == 412
-    await staff.submit("save", status=412)  # a second click must not undo the colleague's change either
-    await (await staff.open()).submit("save", {"is_active": None})
-    assert (await guest.open("/products/vase")).status == 404
-    assert "A vase" in (await staff.open("/staff/products?show=archived")).text()
-
-
 async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> None:
     customer, staff, admin = await pages.customer("ada@example.com"), await pages.staff(), await pages.staff(Role.ADMIN)
     await admin.open("/staff/customers?email=ada@example.com")
@@ -185,7 +154,7 @@ async def test_the_parked_jobs_of_both_services_are_shown_and_can_be_tried_again
 async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     admin = await pages.staff(Role.ADMIN)
     for _ in range(2):
-        await (await admin.open("/staff/products/cup")).submit("stock", {"delta": 1, "reason": "found"})
+        await (await admin.open("/staff/variant?sku=cup")).submit("save", {"delta": 1, "reason": "found"})
         await (await admin.open("/account/addresses")).submit("add", ADDRESS)
 
     async def actions(query: str) -> list[str]:

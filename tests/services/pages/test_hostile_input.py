@@ -171,7 +171,7 @@ async def of_pages(visitor: Visitor, *addresses: str) -> AsyncIterator[Valid]:
         port, cookie = cast(int, visitor.url.port), {"Cookie": f"shop={next(iter(visitor.session.cookie_jar)).value}"}
         yield Valid(port, "GET", address, cookie, [*PAGE_PARAMETERS, "prefix", "key", "after"])
         for form in sorted(visitor.forms() - {"erase", "sign-out"}):
-            yield Valid(port, "POST", address, cookie, PAGE_PARAMETERS, visitor.fields(form), is_form=True)
+            yield Valid(port, "POST", visitor.url.path, cookie, PAGE_PARAMETERS, visitor.fields(form), is_form=True)
 
 
 async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
@@ -191,8 +191,8 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
     for visitor, addresses in (
         (await pages.guest(), "/ /products/cup /cart /sign-in /register /recovery /pictures/cup/small"),
         (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),
-        (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/products/cup /staff/new-product "
-         "/staff/prices /staff/coupons /staff/invoices "
+        (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/variant?sku=cup "
+         "/staff/new-product /staff/categories /staff/prices /staff/coupons /staff/invoices "
          "/staff/customers /staff/jobs"),
     ):  # fmt: skip
         found += [one async for one in of_pages(visitor, *addresses.split())]

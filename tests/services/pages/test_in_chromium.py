@@ -84,7 +84,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     staff.press("A cup")
     before = int(staff.page.locator("#on-hand").inner_text())
     staff.type({"Pieces to add": "5", "Reason": "A delivery"})
-    staff.press("Change the stock")
+    staff.press("Save")
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
 

@@ -101,9 +101,9 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
     lines = [f"{sku}:1000000" for sku in SKUS[:-1]] + ["../order:1"]  # a guest can write anything into these cookies
     jar.update_cookies(
-        {f"shop-cart-{at}": "|".join(lines[at : at + 50]) for at in range(0, len(SKUS), 50)}, guest.url.origin()
+        {f"shop-cart-{at // 50}": "|".join(lines[at : at + 50]) for at in range(0, len(SKUS), 50)}, guest.url.origin()
     )
-    await guest.request("POST", guest.url.with_path(f"/products/{SKUS[-1]}"), data=fields, allow_redirects=False)
+    await guest.request("POST", guest.url, data=fields | {"sku": SKUS[-1]}, allow_redirects=False)
     assert guest.status == 303
     assert 3600 < max(len(cookie.OutputString()) for cookie in jar) < 4096
     await guest.request("POST", guest.url.with_path("/products/cup"), data=fields)

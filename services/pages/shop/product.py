@@ -1,0 +1,122 @@
+"""The page of one product, and the pictures.
+
+Each value of an option is a link to a variant. So the price, the stock and the picture on the page are always those of
+the variant that its button puts into the cart, also without JavaScript.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import lru_cache
+from typing import Final, NamedTuple
+from urllib.parse import urlencode
+
+import nh3
+from aiohttp import web
+from markupsafe import Markup
+
+from services.contracts.catalogue import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.routing import Page, redirect
+from services.pages.shop import cart
+from services.pages.shop.paying import unpaid_order
+from services.pages.visit import Visit
+from services.shared.web import paging
+
+
+class Choice(NamedTuple):
+    """One value of an option, and the variant that it leads to. If `is_exact` is false, the value does not exist
+    together with the other chosen values."""
+
+    value: str
+    variant: VariantBody
+    is_exact: bool
+
+
+def choices(variants: list[VariantBody], chosen: VariantBody, option: int) -> list[Choice]:
+    """Return the values of the option at this place. Each leads to the variant that differs least from the chosen one,
+    and of these to one that is in stock."""
+
+    def distance(variant: VariantBody) -> tuple[int, bool]:
+        pairs = enumerate(zip(variant.options, chosen.options, strict=True))
+        return sum(one != other for place, (one, other) in pairs if place != option), variant.available == 0
+
+    by_value: dict[str, list[VariantBody]] = {}
+    for variant in variants:
+        by_value.setdefault(variant.options[option], []).append(variant)
+    nearest = {value: min(group, key=distance) for value, group in by_value.items()}
+    return [Choice(value, variant, not distance(variant)[0]) for value, variant in nearest.items()]
+
+
+async def read_categories(visit: Visit) -> list[CategoryBody]:
+    """Return all categories, each one after its parent. Raises `Refusal`."""
+    return (await visit.orders.get("/v1/categories", paging.Page[CategoryBody])).data
+
+
+async def show_product(visit: Visit) -> View:
+    """Show the product with this handle. If there is none, try it as a SKU: people type these from a label."""
+    handle = visit.part("handle").encode(errors="replace").decode()  # an address may have bytes that are not UTF-8
+    product, countries = await asyncio.gather(
+        visit.orders.find(f"/v1/catalogue/handles/{escaped(handle)}", ProductBody), cart.read_countries(visit)
+    )
+    wanted = visit.text("sku") or visit.parameter("sku")
+    if product is None:
+        sold = await cart.read_sku(visit, handle)
+        product = await visit.orders.get(f"/v1/catalogue/products/{sold.product_id}", ProductBody)
+        wanted = wanted or sold.sku
+    variants = [variant for variant in product.variants if variant.is_active]  # staff also get the others
+    if not (product.is_active and variants):
+        raise Refusal("not_found", 404)
+    chosen = min(variants, key=lambda variant: (variant.sku != wanted, variant.available == 0))
+    unpaid = await unpaid_order(visit) if chosen.available == 0 else None
+    has_last_piece = unpaid is not None and any(line.sku == chosen.sku for line in unpaid.lines)
+    shown = visit.parameter("picture") or chosen.picture
+    return View(
+        "shop/product.html",
+        product=product,
+        variant=chosen,
+        is_gone=wanted not in ("", chosen.sku),
+        options=[(place, choices(variants, chosen, place)) for place in range(len(product.options))],
+        picture=min(product.pictures, key=lambda picture: picture.hash != shown, default=None),
+        category_path=await _category_path(visit, product),
+        description=_cleaned(product.description),
+        unpaid=unpaid if has_last_piece else None,
+        countries=countries,
+    )
+
+
+@lru_cache(64)  # the parser is slow for thousands of open tags
+def _cleaned(description: str) -> Markup:
+    """Clean a description once more. Somebody who has taken over the order service must not get a form into a page."""
+    return Markup(nh3.clean(description))  # noqa: S704
+
+
+async def _category_path(visit: Visit, product: ProductBody) -> list[CategoryBody]:
+    """Return the product's deepest category with those above it, from the top down."""
+    deepest = max(product.categories, key=lambda category: len(category.path), default=None)
+    if deepest is None or not deepest.parent_id:
+        return [deepest] if deepest else []
+    above = {deepest.path[:depth] for depth in range(len(deepest.path))}
+    return [*(category for category in await read_categories(visit) if category.path in above), deepest]
+
+
+async def show_variant(visit: Visit) -> web.Response:
+    """Lead from a line of a cart, which knows only a SKU, to the page of its product."""
+    sold = await cart.read_sku(visit, visit.parameter("sku"))
+    return redirect(f"/products/{escaped(sold.handle)}?{urlencode({'sku': sold.sku})}")
+
+
+async def read_picture(visit: Visit) -> web.Response:
+    """Pass a picture on from the order service, with its header for caches."""
+    reply = await visit.orders.send("GET", f"/v1/pictures/{visit.part('hash')}/{visit.part('size')}")
+    headers = {"Cache-Control": reply.headers.get("Cache-Control", "no-store")}
+    # Never pass on the type. Somebody who has taken over the order service could send a page with a script.
+    return web.Response(body=reply.body, content_type="image/webp", headers=headers)
+
+
+PAGES: Final = [
+    Page(f"/products/{{handle:[^/]{{1,{TEXT_CHARS_MAX}}}}}", show_product, actions={"add": cart.add}),
+    Page("/variant", show_variant),
+    Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", read_picture, is_file=True),
+]

@@ -1,0 +1,51 @@
+"""The back office's tree of categories."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.contracts.catalogue import CategoryBody
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.shop.product import read_categories
+from services.pages.visit import Visit
+from services.pages.wording import N_
+
+_ADDRESS: Final = "/staff/categories"
+
+
+async def show_categories(visit: Visit) -> View:
+    """Show the tree, with the form of the category that the address names, or with that for a new one."""
+    categories = await read_categories(visit)
+    chosen = next((one for one in categories if str(one.id) == visit.parameter("change")), None)
+    outside = [one for one in categories if chosen is None or one.path[: len(chosen.path)] != chosen.path]
+    parents = [("0", "–"), *((str(one.id), " › ".join(one.path)) for one in outside)]
+    children: dict[int, list[CategoryBody]] = {}
+    for one in categories:
+        children.setdefault(one.parent_id, []).append(one)
+    return View("staff/categories.html", children=children, chosen=chosen, parents=parents)
+
+
+def _category(visit: Visit) -> dict[str, object]:
+    return {"name": visit.text("name"), "parent_id": visit.number("parent_id")}
+
+
+async def add(visit: Visit) -> str:
+    await visit.command("/v1/categories", _category(visit))
+    visit.say(N_("The category is added."))
+    return _ADDRESS
+
+
+async def save(visit: Visit) -> str:
+    await visit.orders.send("PUT", f"/v1/categories/{visit.number('category')}", _category(visit))
+    visit.say(N_("Your changes are saved."))
+    return _ADDRESS
+
+
+async def remove(visit: Visit) -> str:
+    await visit.orders.send("DELETE", f"/v1/categories/{visit.number('category')}")
+    visit.say(N_("The category is removed."))
+    return _ADDRESS
+
+
+PAGES: Final = [Page(_ADDRESS, show_categories, Who.STAFF, {"add": add, "save": save, "remove": remove})]

@@ -1,0 +1,198 @@
+"""The product editor. It is one form, and each of its buttons saves all of it. So no button loses what was typed."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+from urllib.parse import urlencode
+
+from aiohttp import web
+from msgspec import Struct
+
+from services.contracts.catalogue import PICTURE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import STANDARD_CLASS
+from services.pages.backend import Refusal, wrong_field
+from services.pages.rendering import View
+from services.pages.routing import Page, Who, redirect
+from services.pages.shop.cart import read_sku, sku_path
+from services.pages.shop.product import read_categories
+from services.pages.staff.product_form import EMPTY_OPTIONS, NEW, ProductForm, Row, key_of
+from services.pages.visit import Visit
+from services.pages.wording import N_, refusal_text
+from services.shared.web import paging
+
+_ADJUSTMENTS_SHOWN: Final = 10
+_VARIANTS_SHOWN: Final = 20  # each has a dozen fields
+_SKUS_ASKED: Final = 5  # in one address. There the longest SKU has 1,200 bytes, and a request line may have 8 KB
+_UPLOAD_BYTES_MAX: Final = 4 * PICTURE_BYTES_MAX  # some ten photos from a phone
+_CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
+
+
+class _Stock(Struct, frozen=True):
+    sku: str
+    on_hand: int
+    reserved: int
+    allocated: int
+
+
+class _Priced(Struct, frozen=True):
+    currency: str
+
+
+def _empty_product(currency: str) -> ProductBody:
+    variant = VariantBody(
+        sku="", price=0, options=(), former_price=0, barcode="", weight_g=0, tax_class=STANDARD_CLASS, customer_limit=0,
+        is_counted=True, is_active=True, picture="", available=0,
+    )  # fmt: skip
+    return ProductBody(
+        id=0, handle="", name="", currency=currency, description="", brand="", tags=(), categories=(), options=(),
+        pictures=(), variants=(variant,), is_active=True, created_at="", updated_at="",
+    )  # fmt: skip
+
+
+def _path(product_id: int | str) -> str:
+    return f"/v1/catalogue/products/{product_id}"
+
+
+async def show_new_product(visit: Visit) -> View:
+    """Show the empty editor. It proposes the currency of the other products, because a cart can have only one."""
+    others = (await visit.orders.get("/v1/products", paging.Page[_Priced], limit=1)).data
+    return await _editor(visit, _empty_product(others[0].currency if others else "EUR"), "")
+
+
+async def show_product(visit: Visit) -> View:
+    reply = await visit.orders.send("GET", _path(visit.part("id")))
+    return await _editor(visit, reply.decoded(ProductBody), reply.headers["ETag"])
+
+
+async def _editor(visit: Visit, product: ProductBody, etag: str) -> View:
+    """Show the variants around the one that the address names, and the changes of this one's stock."""
+    variants = product.variants
+    place = next((place for place, one in enumerate(variants) if one.sku == visit.parameter("sku")), 0)
+    groups = [variants[start : start + _VARIANTS_SHOWN] for start in range(0, len(variants), _VARIANTS_SHOWN)]
+    shown = groups[place // _VARIANTS_SHOWN]
+    categories, (stock, adjustments) = await asyncio.gather(
+        read_categories(visit), _read_stock(visit, shown if product.id else (), variants[place].sku)
+    )
+    return View(
+        "staff/product.html",
+        product=product,
+        etag=etag,
+        groups=groups,
+        shown=shown,
+        chosen=variants[place],
+        key_of=partial(key_of, product),
+        new_key=NEW,
+        empty_options=EMPTY_OPTIONS,
+        picture_choices=[("", "–"), *((one.hash, str(number)) for number, one in enumerate(product.pictures, 1))],
+        stock=stock,
+        adjustments=adjustments,
+        categories=categories,
+        currencies=_CURRENCIES,
+    )
+
+
+async def _read_stock(
+    visit: Visit, variants: tuple[VariantBody, ...], chosen: str
+) -> tuple[dict[str, _Stock], paging.Page[AdjustmentBody] | None]:
+    if not variants:
+        return {}, None
+    skus = [one.sku.replace("%", "%25").replace(",", "%2C") for one in variants]
+    lists = (",".join(skus[start : start + _SKUS_ASKED]) for start in range(0, len(skus), _SKUS_ASKED))
+    levels, adjustments = await asyncio.gather(
+        asyncio.gather(*(visit.orders.get("/v1/stock", list[_Stock], skus=some) for some in lists)),
+        visit.orders.get(
+            f"{sku_path(chosen)}/stock/adjustments",
+            paging.Page[AdjustmentBody],
+            limit=_ADJUSTMENTS_SHOWN,
+            starting_after=visit.parameter("starting_after"),
+        ),
+    )
+    return {level.sku: level for some in levels for level in some}, adjustments
+
+
+async def show_variant(visit: Visit) -> web.Response:
+    """Lead from a line of an order, which knows only a SKU, to the editor of its product."""
+    sold = await read_sku(visit, visit.parameter("sku"))
+    return redirect(f"/staff/products/{sold.product_id}?{urlencode({'sku': sold.sku})}")
+
+
+async def save(visit: Visit) -> str:
+    """Save the whole form, and return the address of the part that its button belongs to.
+
+    Whatever may well be refused comes before the product is written. Then the form is shown again as it was typed,
+    except for the changes of stock that are done."""
+    is_new = "id" not in visit.request.match_info
+    stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
+    form, known = ProductForm(visit, stored), {variant.sku for variant in stored.variants}
+    changed = [row for row in form.rows if row.delta]
+    of_new = [row for row in changed if row.variant.sku not in known]
+    for row in of_new:
+        if row.delta < 0:
+            raise wrong_field(f"delta{row.key}", "invalid_value")
+    for row in changed:
+        if row.variant.sku in known:
+            await _adjust_stock(visit, row)
+    try:
+        if is_new:
+            reply = await visit.command("/v1/catalogue/products", form.body())
+        else:
+            headers = {"If-Match": visit.header_value("etag")}
+            reply = await visit.orders.send("PUT", _path(stored.id), form.body(), headers=headers)
+    except Refusal as refusal:
+        raise form.marked(refusal) from None
+    product_id = reply.decoded(ProductBody).id
+    visit.say(N_("The product is created.") if is_new else N_("Your changes are saved."))
+    try:
+        for row in of_new:
+            await _adjust_stock(visit, row)
+        await _add_pictures(visit, product_id)
+    except Refusal as refusal:
+        if is_new:  # its page has another address
+            reason = visit.reader.text(refusal_text(refusal))
+            visit.say(N_("The product is created, but a picture or its stock is missing. %(reason)s"), reason=reason)
+        else:
+            visit.form = {}  # all that was typed is stored
+            raise
+    button, _, subject = visit.text("then").partition(":")
+    sku = subject if button in ("variants", "stock") else visit.parameter("sku")
+    part = "" if not button else f"#{button}" if button in ("variants", "stock") else "#pictures"
+    return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{part}"
+
+
+async def _adjust_stock(visit: Visit, row: Row) -> None:
+    body = {"delta": row.delta, "reason": visit.text("reason") or visit.reader.text(N_("Changed in the back office"))}
+    headers = {"Idempotency-Key": f"{visit.header_value('key')}-stock{row.key}"}
+    try:
+        await visit.orders.send("POST", f"{sku_path(row.variant.sku)}/stock", body, headers=headers)
+    except Refusal as refusal:
+        if any(error.pointer == "/delta" for error in refusal.errors):
+            refusal.errors = wrong_field(f"delta{row.key}", "invalid_value").errors
+        raise
+    del visit.form[f"delta{row.key}"]
+
+
+async def _add_pictures(visit: Visit, product_id: int) -> None:
+    """Add each file that is a picture. Then raise the `Refusal` of the first file that is not."""
+    refusals = []
+    for file in visit.uploads:
+        try:
+            if len(file) > PICTURE_BYTES_MAX:
+                raise Refusal("body_too_large", 413)
+            headers = {"Content-Type": "application/octet-stream"}
+            await visit.orders.send("POST", f"{_path(product_id)}/pictures", file, headers=headers)
+        except Refusal as refusal:
+            if refusal.code not in ("body_too_large", "invalid_picture"):
+                raise
+            refusals.append(refusal)
+    if refusals:
+        raise refusals[0]
+
+
+PAGES: Final = [
+    Page("/staff/new-product", show_new_product, Who.STAFF, {"save": save}, upload_bytes_max=_UPLOAD_BYTES_MAX),
+    Page("/staff/products/{id:[0-9]+}", show_product, Who.STAFF, {"save": save}, upload_bytes_max=_UPLOAD_BYTES_MAX),
+    Page("/staff/variant", show_variant, Who.STAFF),
+]

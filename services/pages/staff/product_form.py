@@ -1,0 +1,216 @@
+"""Turns the form of the product editor into a product for the order service.
+
+The form has only some of a product's variants. The others stay as they are stored. The names of a variant's fields end
+with its *key*, and those of a picture with its hash. So they still fit if a colleague has removed another one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from services.contracts.catalogue import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody
+from services.contracts.currencies import MINOR_DIGITS
+from services.pages.backend import Refusal, wrong_field
+from services.pages.visit import Visit
+
+NEW: Final = "-new"  # the key of the empty fields for one more variant
+EMPTY_OPTIONS: Final = 2  # one save can add size and colour
+
+
+def key_of(product: ProductBody, variant: VariantBody) -> str:
+    """Return the end of the names of a variant's fields. A SKU will not do: browsers change quotes in such a name."""
+    return "-" + hashlib.sha256(variant.sku.encode()).hexdigest()[:12] if product.options else ""
+
+
+@dataclass
+class Row:
+    """A variant as it will be saved, and the pieces to add to its stock. `made_by` is the field with the value of an
+    option, if the variant was made for that value. Then it has no fields yet, and `key` is not its own."""
+
+    variant: VariantBody
+    key: str
+    delta: int = 0
+    made_by: str = ""
+
+
+class ProductForm:
+    """The form, applied to the stored product. Raises `Refusal` if a field cannot be read."""
+
+    def __init__(self, visit: Visit, product: ProductBody) -> None:
+        self._visit, self._product = visit, product
+        self._currency = visit.text("currency")
+        self._button, _, self._subject = visit.text("then").partition(":")
+        self._pictures = self._read_pictures()
+        self.rows = self._read_rows()
+        self._options = self._read_options()
+
+    def body(self) -> dict[str, Any]:
+        """Return the product, as the order service takes it."""
+        visit, tags = self._visit, self._product.tags
+        if visit.text("tags") != ", ".join(tags):  # an imported tag may have a comma
+            tags = _distinct(re.split("[,，]", visit.text("tags")))
+        variants = [msgspec.structs.asdict(row.variant) for row in self.rows]
+        for variant in variants:
+            del variant["available"]
+            if variant["picture"] not in self._pictures:
+                variant["picture"] = ""
+        return {
+            **{name: visit.text(name) for name in ("name", "handle", "description", "brand", "currency")},
+            "tags": tags,
+            "category_ids": [int(found[1]) for name in visit.form if (found := re.fullmatch("in-([0-9]{1,16})", name))],
+            "options": list(self._options.values()),
+            "pictures": [{"hash": one, "alt": alt} for one, alt in self._pictures.items()],
+            "variants": variants,
+            "is_active": "is_active" in visit.form,
+        }
+
+    def marked(self, refusal: Refusal) -> Refusal:
+        """Return a refusal of `body` whose errors name the fields of the form."""
+        refusal.errors = tuple(
+            msgspec.structs.replace(error, pointer=f"/{self._field_of(error.pointer)}") for error in refusal.errors
+        )
+        return refusal
+
+    def _field_of(self, pointer: str) -> str:
+        match pointer.split("/")[1:]:
+            case ["variants", place, *rest]:
+                row = self.rows[int(place)]
+                if row.made_by:
+                    return row.made_by
+                if rest[:1] == ["options"] and self._options:
+                    option = list(self._options)[int(rest[1]) if rest[1:] else 0]
+                    return f"value-{option}{row.key}" if option < len(self._product.options) else f"values-{option}"
+                return (rest[0] if rest else "sku") + row.key
+            case ["options"]:
+                return "option-0"
+            case ["options", place]:
+                return f"option-{list(self._options)[int(place)]}"
+            case ["pictures", place, *_]:
+                return f"alt-{list(self._pictures)[int(place)]}"
+            case parts:
+                return parts[0] if parts else ""
+
+    def _read_pictures(self) -> dict[str, str]:
+        """Return the text of each picture by its hash, in the order that the pressed button asks for."""
+        pictures = list(self._product.pictures)
+        place = next((place for place, one in enumerate(pictures) if one.hash == self._subject), None)
+        if place is not None and self._button in ("earlier", "later", "remove-picture"):
+            moved = pictures.pop(place)
+            if self._button != "remove-picture":
+                pictures.insert(max(place - 1, 0) if self._button == "earlier" else place + 1, moved)
+        form, text = self._visit.form, self._visit.text
+        return {one.hash: text(f"alt-{one.hash}") if f"alt-{one.hash}" in form else one.alt for one in pictures}
+
+    def _read_rows(self) -> list[Row]:
+        visit, product = self._visit, self._product
+        rows = []
+        for variant in product.variants:
+            key = key_of(product, variant)
+            if f"remove{key}" in visit.form:
+                continue
+            if f"sku{key}" in visit.form:
+                rows.append(self._read_row(key))
+            elif MINOR_DIGITS.get(self._currency) == MINOR_DIGITS.get(product.currency):
+                rows.append(Row(variant, key))
+            elif visit.text("all_prices"):
+                rows.append(Row(msgspec.structs.replace(variant, former_price=0), key))
+            else:  # a price that is not in the form would change from 12.50 to 1250
+                raise wrong_field("currency", "other_digits")
+        asked = ("sku", "price", "delta", *(f"value-{option}" for option in range(len(product.options))))
+        if any(visit.text(name + NEW) for name in asked):
+            rows.append(self._read_row(NEW))
+        if not rows:
+            raise Refusal("no_variants")
+        if visit.text("all_prices"):
+            price = visit.amount("all_prices", self._currency)
+            for row in rows:
+                row.variant = msgspec.structs.replace(row.variant, price=price)
+        return rows
+
+    def _read_row(self, key: str) -> Row:
+        visit, former = self._visit, f"former_price{key}"
+        variant = VariantBody(
+            sku=visit.text(f"sku{key}"),
+            price=visit.amount("all_prices" if visit.text("all_prices") else f"price{key}", self._currency),
+            options=tuple(visit.text(f"value-{option}{key}") for option in range(len(self._product.options))),
+            former_price=visit.amount(former, self._currency) if visit.text(former) else 0,
+            barcode=visit.text(f"barcode{key}"),
+            weight_g=visit.number(f"weight_g{key}", 0),
+            tax_class=visit.text(f"tax_class{key}").lower(),
+            customer_limit=visit.number(f"customer_limit{key}", 0),
+            is_counted=f"is_counted{key}" in visit.form,
+            is_active=not key or f"is_active{key}" in visit.form,
+            picture=visit.text(f"picture{key}"),
+            available=None,
+        )
+        return Row(variant, key, visit.number(f"delta{key}", 0))
+
+    def _read_options(self) -> dict[int, str]:
+        """Return the names of the options by their place in the form, and make the variants for new values."""
+        visit, stored = self._visit, len(self._product.options)
+        names = {option: visit.text(f"option-{option}") for option in range(stored + EMPTY_OPTIONS)}
+        for row in self.rows:
+            row.variant = msgspec.structs.replace(row.variant, options=row.variant.options + ("",) * EMPTY_OPTIONS)
+        for option, name in names.items():
+            values = _distinct(visit.text(f"values-{option}").split("\n"))
+            if values and not name:
+                raise wrong_field(f"option-{option}", "missing")
+            if option >= stored and name:
+                if not values:
+                    raise wrong_field(f"values-{option}", "missing")
+                for row in self.rows:
+                    row.variant = _with_value(row.variant, option, values[0])
+            self._add_variants(option, values)
+        kept = {option: name for option, name in names.items() if name}
+        for row in self.rows:
+            row.variant = msgspec.structs.replace(row.variant, options=tuple(row.variant.options[one] for one in kept))
+        self._name_variants()
+        return kept
+
+    def _add_variants(self, option: int, values: tuple[str, ...]) -> None:
+        """Add each value to each combination of the other options that lacks it. The new variant is a copy of the first
+        one with that combination, without its barcode and its stock."""
+        known = {row.variant.options for row in self.rows}
+        for row in list(self.rows):
+            for value in values:
+                variant = msgspec.structs.replace(_with_value(row.variant, option, value), sku="", barcode="")
+                if variant.options not in known:
+                    known.add(variant.options)
+                    self.rows.append(Row(variant, row.key, made_by=f"values-{option}"))
+                if len(self.rows) > VARIANTS_MAX:
+                    raise wrong_field(f"values-{option}", "too_many_variants")
+        if values:  # a new variant stands beside its like
+            ranks: dict[str, int] = {}
+            self.rows.sort(key=lambda row: ranks.setdefault(row.variant.options[0], len(ranks)))
+
+    def _name_variants(self) -> None:
+        """Give a SKU to each variant that has none: `blue-shirt-M`."""
+        product, first = self._product, self.rows[0]
+        stem = self._visit.text("sku") or product.handle or "-".join(self._visit.text("name").lower().split())
+        if not product.id and first.variant.options:
+            first.variant = msgspec.structs.replace(first.variant, sku="")
+        taken = {row.variant.sku for row in self.rows} | {variant.sku for variant in product.variants}
+        for row in self.rows:
+            if not row.variant.sku:
+                sku = whole = "-".join(filter(None, (stem[: SKU_CHARS_MAX // 2], *row.variant.options)))[
+                    : SKU_CHARS_MAX - 5
+                ].strip()
+                for number in range(2, len(taken) + 3):
+                    if sku not in taken:
+                        break
+                    sku = f"{whole}-{number}"
+                taken.add(sku)
+                row.variant = msgspec.structs.replace(row.variant, sku=sku)
+
+
+def _with_value(variant: VariantBody, option: int, value: str) -> VariantBody:
+    return msgspec.structs.replace(variant, options=(*variant.options[:option], value, *variant.options[option + 1 :]))
+
+
+def _distinct(texts: list[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(filter(None, map(str.strip, texts))))
