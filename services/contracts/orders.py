@@ -22,6 +22,7 @@ from services.shared.store.ids import ID_MAX, Timestamp
 # The products in an order, a cart or a command. 99 % of a wholesaler's orders have fewer. One transaction changes all
 # lines of an order. A line needs three of its 1,024 operations, and the rest of a change needs fewer than 50.
 LINES_MAX: Final = 250
+SLIPS_MAX: Final = 50  # packing slips in one request: a morning's work at one table
 # The `user_id` of a guest's order. Accounts get such ids only in the year 2094.
 GUEST_IDS: Final = range(ID_MAX + 1 - 2**24, ID_MAX + 1)
 
@@ -173,6 +174,56 @@ class StaffOrderBody(Struct, frozen=True):
     contact: ContactBody | None
 
 
+class WaitsFor(StrEnum):
+    """The work that an order waits for. An order may wait for several things at once.
+
+    - `transfer`: the customer has chosen a bank transfer, and staff have not marked it as paid.
+    - `capture`: it is confirmed, and less is captured than is owed.
+    - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces that are still to be shipped.
+    - `delivery`: it has shipped pieces that are not delivered.
+    - `return_decision`: it has a return that is requested.
+    - `return_goods`: it has a return that is approved or partially received.
+    """
+
+    TRANSFER = "transfer"
+    CAPTURE = "capture"
+    SHIPMENT = "shipment"
+    DELIVERY = "delivery"
+    RETURN_DECISION = "return_decision"
+    RETURN_GOODS = "return_goods"
+
+
+class ListedOrderBody(Struct, frozen=True):
+    """An order in a list for staff. `contact` is null if the order has none, or if it was erased. `version` is for
+    `If-Match`."""
+
+    order: OrderBody
+    contact: ContactBody | None
+    attention_codes: tuple[str, ...]
+    version: str
+
+
+class OrderListBody(Struct, frozen=True):
+    """One page of orders for staff. `counts` has the number of all orders of the shop that wait for each kind of work.
+    If `is_complete` is false, the index is still being built: orders may be missing, and counts may be wrong."""
+
+    data: list[ListedOrderBody]
+    has_more: bool
+    next_cursor: str | None
+    counts: dict[WaitsFor, int]
+    is_complete: bool
+
+
+class PackingSlipBody(Struct, frozen=True):
+    """The goods and the address of a parcel. `lines` are the pieces that can be shipped now. If all is shipped, they
+    are those of the newest parcel, and `is_shipped` is true. They are empty if the order must not be shipped now."""
+
+    order: OrderBody
+    ship_to: PostalAddress | None
+    lines: tuple[LineItem, ...]
+    is_shipped: bool
+
+
 class PaymentFlow(StrEnum):
     """The way in which a customer pays.
 
@@ -288,7 +339,8 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill
 
 class ShipmentBody(Struct, frozen=True):
     """A parcel. `lines` are the pieces that were sent, and `missing` those that got lost. `reason` says why goods did
-    not arrive. `restocked` are the pieces that came back and can be sold again."""
+    not arrive. `restocked` are the pieces that came back and can be sold again. `carrier` and `tracking` may be
+    empty."""
 
     order_id: int
     number: int
@@ -336,6 +388,7 @@ class OrderAction(StrEnum):
     SHIP = "ship"
     CANCEL_LINES = "cancel_lines"
     WRITE_OFF = "write_off"
+    CHANGE_TRACKING = "change_tracking"
     DELIVER = "deliver"
     LOSE = "lose"
     TAKE_BACK = "take_back"

@@ -362,7 +362,7 @@ class ReturnEvent(StrEnum):
 _R, _RE = ReturnState, ReturnEvent
 RETURN: Final = StateMachine(
     "return",
-    Transition(None, _RE.REQUEST, _R.REQUESTED, "the goods are delivered, and no other open return has them"),
+    Transition(None, _RE.REQUEST, _R.REQUESTED, "the goods are shipped, and no other open return has them"),
     Transition(_R.REQUESTED, _RE.APPROVE, _R.APPROVED),
     Transition(_R.REQUESTED, _RE.REJECT, _R.REJECTED, "", "the customer may request another return of the goods"),
     Transition(

@@ -14,9 +14,11 @@ from typing import Concatenate, ParamSpec, TypeVar
 from services.contracts.orders import (
     ActionBody,
     CaptureMode,
+    ContactBody,
     LineItem,
     OrderAction,
     OverviewBody,
+    PackingSlipBody,
     PaymentFlow,
     RefundBody,
     ReturnBody,
@@ -60,6 +62,15 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
         has_documents=found.order.documents > 0,
         version=found.order.version,
     )
+
+
+def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int) -> PackingSlipBody:
+    """Return the slip of the next parcel, or of the newest one if all is shipped."""
+    lines = _to_ship(_Trials(found, now_ms))
+    is_shipped = not lines and bool(found.shipments) and not any(line.open for line in found.order.lines)
+    if is_shipped:
+        lines = found.shipments[max(found.shipments)].lines
+    return PackingSlipBody(order_of(found.order), contact.ship_to if contact else None, lines, is_shipped)
 
 
 class _Trials:
@@ -125,11 +136,17 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
         )
 
 
+def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
+    """Return the pieces that can be shipped now."""
+    lines = trials.found.order.lines
+    paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
+    return paid if paid and trials.allows(fulfilment_rules.ship, paid, "", "") else ()
+
+
 def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
     lines = trials.found.order.lines
     unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
-    paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
-    if paid and trials.allows(fulfilment_rules.ship, paid, "", ""):
+    if paid := _to_ship(trials):
         yield ActionBody(OrderAction.SHIP, lines=paid)
     # After the last refund that an order may have, only a whole line can be cancelled.
     least = [LineItem(one.sku, quantity) for one in unshipped[:1] for quantity in (1, one.quantity)]
@@ -140,6 +157,7 @@ def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
 def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
     for number, shipment in trials.found.shipments.items():
         goods = shipment.goods
+        yield ActionBody(OrderAction.CHANGE_TRACKING, number)
         if trials.allows(fulfilment_rules.deliver, number):
             yield ActionBody(OrderAction.DELIVER, number)
         if trials.allows(fulfilment_rules.lose, number, goods[:1], ""):

@@ -124,6 +124,7 @@ class OrderEndpoints:
         feed: EventFeed,
         results: PaymentResults,
         methods: PaymentMethods,
+        search: OrderSearch,
     ) -> None:
         self._methods = methods
         self._store = store
@@ -131,7 +132,7 @@ class OrderEndpoints:
         self._placement = placement
         self._orders = orders
         self._audit = AuditLog(store, Service.ORDERS)
-        self._search = OrderSearch(store, self._audit)
+        self._search = search
         self._feed = feed
         self._results = results
 

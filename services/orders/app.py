@@ -46,8 +46,10 @@ from services.orders.prices.api import PriceApi
 from services.orders.prices.pricing import Pricing
 from services.orders.shop.api import ShopApi
 from services.orders.shop.records import read_shop
-from services.orders.staff.api import NoteEndpoints
+from services.orders.staff.api import DeskEndpoints, NoteEndpoints
+from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
+from services.orders.staff.search import OrderSearch
 from services.orders.user_events import UserEventEndpoints
 from services.shared.customer_keys import beside, keep_unlocked, keys_checked
 from services.shared.events.api import add_event_endpoints
@@ -124,7 +126,9 @@ def create_app(
     api.add(StockApi(catalogue), tag="Stock")
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
-    api.add(OrderEndpoints(store, placement, orders, EventFeed(store, tokens, streams), results, methods), tag="Orders")
+    audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)
+    order_search = OrderSearch(store, audit, index)
+    api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search), tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
@@ -133,14 +137,16 @@ def create_app(
     api.add(ShopApi(store, known, methods, settings.mailer, settings.templates), tag="The shop")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
+    api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
-    api.add(AuditEndpoints(store, Service.ORDERS, AuditLog(store, Service.ORDERS)), tag="Work of staff")
+    api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = new_app(store, api, access_log)
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
+    app.cleanup_ctx.append(beside(index.keep_reading))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
     if settings.mailer is not None:

@@ -1,4 +1,5 @@
 """A process that does the order service's durable jobs: `python -m services worker`. Any number may run.
+It also keeps the index for staff up to date (`staff/index.py`).
 
 It serves no customers. With a `Listener` it answers the same three paths for monitoring as the services do: `/livez`,
 `/readyz` (200 while the worker has its lease and reaches the store) and `/metrics` (`services.shared.work.metrics`).
@@ -24,6 +25,7 @@ from services.orders.payments.changes import begin_changes
 from services.orders.payments.loading import OpenProvider
 from services.orders.payments.provider import Provider
 from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.orders.staff.index import OrderIndex
 from services.shared.store.clocks import clock_compared, until_clock_is_right
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
@@ -76,6 +78,7 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
         working = asyncio.create_task(_run(store, worker))
         beginning = asyncio.create_task(_begin_rounds(store, opened))
+        indexing = asyncio.create_task(OrderIndex(store).keep_writing())
 
         def stop() -> None:
             app[STATE].stopping = True
@@ -87,6 +90,7 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
         log.info("working", pid=os.getpid())
         await asyncio.wait((working,))
         beginning.cancel()
+        indexing.cancel()
         if not working.cancelled():
             working.result()
     log.info("stopped")

@@ -18,7 +18,7 @@ from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
-from services.pages.staff import audit, categories, customers, overview, prices, setup
+from services.pages.staff import audit, categories, customers, overview, packing, prices, setup
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
@@ -47,6 +47,7 @@ _PARTS = (
     overview,
     setup,
     staff_orders,
+    packing,
     staff_products,
     staff_product,
     categories,

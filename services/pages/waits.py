@@ -16,6 +16,13 @@ from services.pages.wording import N_
 
 Party = Literal["customer", "shop", "provider", "carrier"]
 _WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
+# By whether the carrier is known, and whether the tracking number is.
+_ON_ITS_WAY = {
+    (True, True): N_("A parcel is on its way with %(carrier)s. Its tracking number is %(tracking)s."),
+    (True, False): N_("A parcel is on its way with %(carrier)s."),
+    (False, True): N_("A parcel is on its way. Its tracking number is %(tracking)s."),
+    (False, False): N_("A parcel is on its way."),
+}
 
 
 class Wait(Struct, frozen=True):
@@ -31,12 +38,13 @@ def _to_ship(order: OrderBody) -> int:
     return pieces if order.state is OrderState.CONFIRMED else 0
 
 
-def _owed(order: OrderBody) -> int:
+def owed(order: OrderBody) -> int:
+    """Return the price of the pieces that were not cancelled, with shipping, in minor units."""
     return price_without(order.total, [(line, line.cancelled) for line in order.lines])
 
 
 def _waits_for_capture(order: OrderBody) -> bool:
-    return order.state is OrderState.CONFIRMED and order.captured < _owed(order) and not _waits_for_cash(order)
+    return order.state is OrderState.CONFIRMED and order.captured < owed(order) and not _waits_for_cash(order)
 
 
 def _waits_for_cash(order: OrderBody) -> bool:
@@ -96,12 +104,12 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     elif to_ship:
         yield "shop", N_("The goods have to be packed and shipped."), {}
     if _waits_for_cash(order):  # staff need the amount before they ship, and the customer before the parcel comes
-        cash: dict[str, object] = {"amount": reader.money(_owed(order), order.currency)}
+        cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
         yield "carrier", N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash
     for shipment in view.shipments:
         if shipment.state is ShipmentState.SHIPPED:
             values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}
-            yield "carrier", N_("A parcel is on its way with %(carrier)s. Its tracking number is %(tracking)s."), values
+            yield "carrier", _ON_ITS_WAY[bool(shipment.carrier), bool(shipment.tracking)], values
     for one in view.returns:
         if one.state is ReturnState.REQUESTED:
             yield "shop", N_("The shop has to approve or reject a request (return %(number)s)."), {"number": one.number}

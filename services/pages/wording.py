@@ -92,6 +92,7 @@ WORK_LISTS: Final = {
     "return_decision": N_("Returns to decide"),
     "capture": N_("Money to capture"),
     "shipment": N_("Orders to ship"),
+    "transfer": N_("Awaited bank transfers"),
     "return_goods": N_("Returns on their way"),
     "delivery": N_("Parcels on their way"),
 }
@@ -129,10 +130,16 @@ PAYMENT_FAILURES: Final = {
     "hold_lost": N_("The bank no longer holds the money."),
 }
 # The titles of the providers that come with the shop. Any other title is shown as its provider gives it.
-PAYMENT_TITLES: Final = frozenset(
-    {N_("Test card"), N_("Test payment page"), N_("Test QR code"), N_("Bank transfer"), N_("Cash on delivery")}
-    | {N_("Card"), N_("Store credit")}
-)
+PROVIDERS: Final = {
+    "sandbox": N_("Test card"),
+    "sandbox_page": N_("Test payment page"),
+    "sandbox_qr": N_("Test QR code"),
+    "bank_transfer": N_("Bank transfer"),
+    "cash_on_delivery": N_("Cash on delivery"),
+    "stripe": N_("Card"),
+    "store_credit": N_("Store credit"),
+}
+PAYMENT_TITLES: Final = frozenset(PROVIDERS.values())
 PAYMENT_FLOWS: Final = {
     "redirect": N_("You pay on the page of the payment provider"),
     "qr": N_("You scan a code with your phone"),

@@ -165,6 +165,8 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
         "read_user",
         "read_audit",
         "read_order_details",
+        "search_orders",
+        "list_packing_slips",
         "read_ship_to",
         "read_contact",
         "read_document",

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from aiohttp import web
 from msgspec import Meta
 
-from services.contracts.orders import LINES_MAX, ReturnBody, ShipmentBody
+from services.contracts.orders import LINES_MAX, LineItem, ReturnBody, ShipmentBody
 from services.orders.api import LineItems, line_items
 from services.orders.checkout.placement import LineItemInput
 from services.orders.fulfilment import fulfilment_rules
@@ -17,6 +17,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Return, Shipment
 from services.orders.payments.api import Number
 from services.orders.payments.provider import AMOUNT_MAX
+from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
@@ -26,12 +27,18 @@ from services.shared.web.endpoints import Access, Call, Condition, get, post
 from services.shared.web.etags import tagged_response
 
 
-class ShipmentInput(RequestBody, frozen=True):
-    """The pieces in a parcel, its carrier, and the carrier's tracking number."""
+class TrackingInput(RequestBody, frozen=True):
+    """The carrier of a parcel, and the carrier's tracking number. Leave out what is not known."""
 
-    lines: LineItems
-    carrier: Name
-    tracking: Name
+    carrier: Name | None = None
+    tracking: Name | None = None
+
+
+class ShipmentInput(TrackingInput, frozen=True):
+    """The pieces in a parcel, its carrier, and the carrier's tracking number. Without `lines`, the parcel has all
+    pieces that are still to be shipped."""
+
+    lines: LineItems | None = None
 
 
 class ReturnInput(RequestBody, frozen=True):
@@ -95,9 +102,30 @@ class FulfilmentEndpoints:
         """
 
         def ship(draft: Draft) -> Shipment:
-            return fulfilment_rules.ship(draft, line_items(draft, body.lines), body.carrier, body.tracking)
+            rest = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
+            items = rest if body.lines is None else line_items(draft, body.lines)
+            if not items:
+                raise Problem("order_state", "Nothing of this order is left to ship")
+            return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "")
 
         return await self._orders.change(call.command, call.caller, id, ship)
+
+    @post(
+        "/v1/orders/{id}/shipments/{number}/tracking",
+        {200: ShipmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.OFFERED,
+    )
+    async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Answer:
+        """Set or correct the carrier and the tracking number of a shipment
+
+        Both are replaced. If the parcel is on its way and a number is given, the customer gets its mail again.
+        """
+        rule = fulfilment_rules.change_tracking
+        return await self._orders.change(
+            call.command, call.caller, id, rule, number, body.carrier or "", body.tracking or ""
+        )
 
     @get("/v1/orders/{id}/shipments", {200: list[ShipmentBody]}, access=Access.SIGNED_IN)
     async def list_shipments(self, call: Call, id: Id) -> web.Response:
@@ -170,7 +198,10 @@ class FulfilmentEndpoints:
         problems=("order_state", "not_in_order"),
     )
     async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Answer:
-        """Request a return of delivered goods"""
+        """Request a return of shipped goods
+
+        Their parcel need not be marked as delivered. That happens when the goods are received.
+        """
 
         def request(draft: Draft) -> Return:
             return fulfilment_rules.request_return(draft, line_items(draft, body.lines), body.reason)

@@ -102,6 +102,11 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
 
 
+def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
+    """Set the carrier and the tracking number of a parcel. Raises `Problem` `not_found`."""
+    return draft.put(draft.find(Shipment, number), carrier=carrier, tracking=tracking)
+
+
 def change_address(draft: Draft, ship_to: bytes) -> None:
     """Set the delivery address to `ship_to`, a `ShipTo` as it is stored. It can change until something is shipped. It
     can change again after a parcel was lost or came back, because the old one may have been wrong. Raises `Problem`
@@ -198,11 +203,14 @@ def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine
 
 def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> None:
     """Record that shipped pieces are lost: others have to be shipped, and no stock is held for them. Pieces that
-    were refunded since the parcel left are the first lost ones, unless the refund was for a return."""
+    were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
+    `order_state` if a return needs these pieces."""
     refunded = Refunded(draft)
     since = refunded.pieces_since(shipment.created_ms)
     changed = []
     for line, quantity in _lines_of(draft, lost):
+        if quantity > line.returnable:
+            raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
         paid_back = min(quantity, since[line.sku], max(0, refunded.pieces(line) - line.returned))
         changed.append(
             replace(
@@ -305,6 +313,7 @@ def receive_return(
         state = RETURN.next(approved.state, ReturnEvent.RECEIVE_PART)
     for line, quantity in checked(draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"):
         draft.restock(line.sku, quantity)
+    _deliver_for(draft, received)
     overpaid_before = overpaid(draft)
     _take_out(draft, received, are_returned=True)
     due = payment_rules.refund_due(draft, overpaid_before)
@@ -330,6 +339,14 @@ def receive_return(
         restocked=added(approved.restocked, restocked),
         refund_number=refund_number,
     )
+
+
+def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
+    """Goods that come back have arrived before. Mark as many parcels as delivered as this proves, the oldest first."""
+    for number, shipment in sorted(draft.shipments.items()):
+        lacking = {line.sku for line, count in _lines_of(draft, received) if line.returned + count > line.delivered}
+        if shipment.state is ShipmentState.SHIPPED and any(one.sku in lacking for one in shipment.goods):
+            deliver(draft, number)
 
 
 def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:

@@ -13,14 +13,17 @@ from __future__ import annotations
 
 import hmac
 import re
+from collections.abc import Sequence
 from typing import Final
 
 import kvstore
-from services.contracts.orders import GUEST_IDS
+from services.contracts.orders import GUEST_IDS, ContactBody
+from services.orders.order.bodies import contact_body
 from services.orders.order.records import ShipTo, address_key, decode_order, order_key
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
+from services.shared.store.records import read_keys
 from services.shared.web.client_addresses import counted_address
 from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
 
@@ -32,6 +35,16 @@ async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
     """Return the addresses and the contact of an order, or None if it has none, or if they were erased."""
     record = await store.get(address_key(order_id))
     return None if record is None else await personal_data(store, Service.ORDERS).decode(ShipTo, record.value)
+
+
+async def read_contacts(store: kvstore.Client, order_ids: Sequence[int]) -> dict[int, ContactBody]:
+    """Return the contacts of those of these orders that have one, in the same sequence."""
+    personal = personal_data(store, Service.ORDERS)
+    return {
+        order_id: contact_body(order_id, await personal.decode(ShipTo, record.value))
+        for order_id, record in zip(order_ids, await read_keys(store, map(address_key, order_ids)), strict=True)
+        if record is not None
+    }
 
 
 async def network_number(personal: PersonalData, address: str) -> int:

@@ -351,7 +351,8 @@ class Draft:
         """Replace the lines of the same SKUs. This copies all lines, so call it once for a command."""
         lines = list(self.order.lines)
         for line in changed:
-            assert 0 <= line.returning + line.returned <= line.delivered <= line.shipped, line
+            assert 0 <= line.returning + line.returned <= line.shipped, line
+            assert line.returned <= line.delivered <= line.shipped, line
             assert 0 <= line.cancelled <= line.quantity - line.shipped, line
             assert 0 <= line.unheld <= line.open, line
             lines[self._places[line.sku]] = line
@@ -507,7 +508,8 @@ class Draft:
             before = parts_of(self._before, type(part))[part.number]
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
                 happened.append(of_order(f"{noun}.updated", self.order, part))
-        if not happened and order_of(self.order) != order_of(self._before.order):
+        is_erased = self._before.has_address and not self.has_address
+        if not happened and (is_erased or order_of(self.order) != order_of(self._before.order)):
             happened.append(of_order("order.updated", self.order))
         return happened
 

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 import kvstore
 from services.contracts.orders import PaymentFlow, RefundOrigin
-from services.contracts.states import OrderState, RefundState
+from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.order.records import Order, Payment, Refund, Shipment
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -69,8 +69,10 @@ def _news(before: WithParts, after: WithParts) -> Iterator[tuple[OrderMail, int]
     for number, payment in after.payments.items():
         if payment.instructions and not (number in before.payments and before.payments[number].instructions):
             yield OrderMail.PAYMENT_DUE, number
-    for number in sorted(after.shipments.keys() - before.shipments.keys()):
-        yield OrderMail.SHIPPED, number
+    for number, shipment in after.shipments.items():
+        was = before.shipments.get(number)
+        if was is None or (shipment.state is ShipmentState.SHIPPED and shipment.tracking not in ("", was.tracking)):
+            yield OrderMail.SHIPPED, number
     for number, refund in after.refunds.items():
         if refund.origin is RefundOrigin.CHARGEBACK:  # the customer's bank tells of it
             continue

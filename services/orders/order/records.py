@@ -7,6 +7,7 @@
 | `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
 | `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
 | `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
+| `order-index/…`, `order-index-position` | the index for staff: see `staff/index.py` |
 | `order-address/{order}` | `ShipTo` |
 | `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
@@ -115,8 +116,9 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def returnable(self) -> int:
-        """The number of pieces for which the customer can still request a return."""
-        return self.delivered - self.returning - self.returned
+        """The number of pieces for which the customer can still request a return. Nobody has to mark them as
+        delivered first."""
+        return self.shipped - self.returning - self.returned
 
     @property
     def held(self) -> int:

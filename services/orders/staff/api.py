@@ -1,23 +1,75 @@
-"""Endpoints of the notes that staff write on orders."""
+"""Endpoints for the daily work of staff: the search, packing slips, and notes on orders."""
 
 from __future__ import annotations
 
-from aiohttp import web
+import asyncio
+from typing import Annotated
 
-from services.contracts.orders import NoteBody
+from aiohttp import web
+from msgspec import Meta
+
+import kvstore
+from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody
+from services.orders.actions import packing_slip_of
+from services.orders.order.contacts import read_contacts
+from services.orders.order.order_store import OrderStore
 from services.orders.staff.notes import OrderNotes
+from services.orders.staff.search import OrderSearch, StaffQuery
+from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Answer
-from services.shared.store.ids import Id
+from services.shared.store.ids import Id, now_ms
 from services.shared.store.records import encode
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import LongText, RequestBody
-from services.shared.web.endpoints import Access, Call, get, post
+from services.shared.web.endpoints import Access, Call, Query, get, post
 
 
 class NoteInput(RequestBody, frozen=True):
     """The text of a note. It may have line feeds, but no other control characters."""
 
     text: LongText
+
+
+class SlipQuery(Query, frozen=True):
+    orders: Annotated[
+        str,
+        Meta(
+            max_length=17 * SLIPS_MAX,
+            pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{SLIPS_MAX - 1}}}\Z",
+            description=f"The ids of at most {SLIPS_MAX} orders, with commas between them.",
+            examples=["1,2"],
+        ),
+    ]
+
+
+class DeskEndpoints:
+    def __init__(self, store: kvstore.Client, orders: OrderStore, search: OrderSearch, audit: AuditLog) -> None:
+        self._store = store
+        self._orders = orders
+        self._search = search
+        self._audit = audit
+
+    @get("/v1/staff-orders", {200: OrderListBody}, access=Access.STAFF)
+    async def search_orders(self, call: Call, query: StaffQuery) -> web.Response:
+        """Search orders, with their customers and the counts of work
+
+        This works like `GET /v1/orders`, and also finds orders by what a customer says on the phone. For the packing
+        list, send `waits_for=shipment` and `oldest_first=true`. The audit log gets the customers that the answer
+        shows, and not `q`.
+        """
+        return json_response(encode(await self._search.with_contacts(query, call.staff)))
+
+    @get("/v1/packing-slips", {200: list[PackingSlipBody]}, access=Access.STAFF)
+    async def list_packing_slips(self, call: Call, query: SlipQuery) -> web.Response:
+        """Read the packing slips of several orders
+
+        They come in the sequence of `orders`. An id that no order has is left out.
+        """
+        ids = list(dict.fromkeys(map(int, query.orders.split(","))))
+        found = [one for one in await asyncio.gather(*map(self._orders.read, ids)) if one is not None]
+        contacts = await read_contacts(self._store, ids)
+        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
+        return json_response(encode([packing_slip_of(one, contacts.get(one.order.id), now_ms()) for one in found]))
 
 
 class NoteEndpoints:

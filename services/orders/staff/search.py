@@ -1,47 +1,45 @@
 """The search for orders. Customers find their own orders, and staff find all.
 
 One of four indexes gives the candidates:
+- the index for staff (`index.py`), if the query has typed text, or asks for work or for the oldest orders;
 - the index of orders that need attention, if the query asks for these;
 - the index of one user's orders, if the query names a user, and always for customers;
-- the index of open returns, if the query asks for orders with a return that waits;
 - otherwise the index by state. A query without a state reads the ranges of all states in one transaction, and merges
-  them, the newest first. Only confirmed orders wait for a capture, a shipment or a delivery.
+  them, the newest first.
 
 If the query has a period, only this part of the index is read. Then the record of each candidate is read, and all
 conditions are checked against it. A page ends after `SCANNED_MAX` candidates, and earlier if they have many
 lines. So it may have fewer orders than were asked for, or none, and its cursor continues after them.
 
-This service knows no emails. To search by one, a client first asks the user service for the id of the account.
-
 If staff ask for the orders of one customer, that is in the audit log. An order alone names nobody, but such a list says
-what somebody buys.
+what somebody buys. A list with contacts is there too, with the customers that it shows, and never with the typed text.
 """
 
 from __future__ import annotations
 
-from enum import StrEnum
+import re
 from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
 import kvstore
-from services.contracts.orders import LINES_MAX, OrderBody
+from services.contracts.orders import LINES_MAX, ListedOrderBody, OrderBody, OrderListBody, WaitsFor
 from services.contracts.states import OrderState
 from services.orders.catalogue.records import Sku
+from services.orders.invoices.records import decode_summary, summary_key
 from services.orders.order.bodies import order_of
+from services.orders.order.contacts import read_contacts
 from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
 from services.orders.order.records import (
     ATTENTION,
     Order,
-    ReturnWait,
     decode_order,
     inverted,
-    open_return_key,
-    open_returns_of,
     order_key,
     user_orders_of,
 )
+from services.orders.staff.index import OrderIndex, Snapshot
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.ids import ID_MAX, Moment, parse_order_number
@@ -50,6 +48,8 @@ from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of,
 from services.shared.web.tokens import Caller
 
 NUMBER_CHARS_MAX: Final = 40
+_INVOICE: Final = re.compile(r"#?([0-9]{10}-[0-9]{6}|[0-9]{1,16})")
+_NO_INDEX: Final = Snapshot((), (), True)
 
 
 OrderNumber = Annotated[
@@ -61,45 +61,6 @@ OrderNumber = Annotated[
     ),
 ]
 AttentionCode = Annotated[str, Meta(max_length=64, pattern=r"\A[a-z0-9]+(_[a-z0-9]+)*\Z", examples=["refund_failed"])]
-
-
-class WaitsFor(StrEnum):
-    """The work that an order waits for. An order may wait for several things at once.
-
-    - `capture`: it is confirmed, and less is captured than is owed.
-    - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces that are still to be shipped.
-    - `delivery`: it has shipped pieces that are not delivered.
-    - `return_decision`: it has a return that is requested.
-    - `return_goods`: it has a return that is approved or partially received.
-    """
-
-    CAPTURE = "capture"
-    SHIPMENT = "shipment"
-    DELIVERY = "delivery"
-    RETURN_DECISION = "return_decision"
-    RETURN_GOODS = "return_goods"
-
-
-_OF_RETURNS: Final[dict[WaitsFor | None, ReturnWait]] = {
-    WaitsFor.RETURN_DECISION: ReturnWait.DECISION,
-    WaitsFor.RETURN_GOODS: ReturnWait.GOODS,
-}
-
-
-def _may_wait_for(order: Order, work: WaitsFor) -> bool:
-    """Return whether the order waits for this work. For returns, the order's record only tells whether one is open. The
-    index of open returns tells what it waits for."""
-    is_confirmed = order.state is OrderState.CONFIRMED
-    match work:
-        case WaitsFor.CAPTURE:
-            return is_confirmed and order.captured < order.owed
-        case WaitsFor.SHIPMENT:
-            is_payable = order.captured >= order.owed or order.is_due_on_delivery
-            return is_confirmed and is_payable and any(line.open for line in order.lines)
-        case WaitsFor.DELIVERY:
-            return any(line.shipped > line.delivered for line in order.lines)
-        case WaitsFor.RETURN_DECISION | WaitsFor.RETURN_GOODS:
-            return any(line.returning for line in order.lines)
 
 
 class OrderQuery(PageQuery, frozen=True):
@@ -121,6 +82,27 @@ class OrderQuery(PageQuery, frozen=True):
         | None
     ) = None
     waits_for: Annotated[WaitsFor, Meta(description="For staff: the work that the order waits for.")] | None = None
+
+
+class StaffQuery(OrderQuery, frozen=True):
+    """The conditions of a search by staff. An order must meet all that are given."""
+
+    q: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=300,
+                description="A name, phone number, postal code, SKU, a part of an email, the end of an order's number "
+                "or of a tracking number, or several of these. Or the number of an invoice.",
+            ),
+        ]
+        | None
+    ) = None
+    or_user_id: (
+        Annotated[int, Meta(ge=1, le=ID_MAX, description="The newest 500 orders of this account also meet `q`.")] | None
+    ) = None
+    oldest_first: bool = False
 
 
 # Candidates that are read for one page, if the index alone cannot decide. The next page continues after them.
@@ -149,19 +131,18 @@ class _Criteria(Struct, frozen=True):
     """A query, with its period in milliseconds: from `oldest_ms` on, and before
     `too_new_ms`."""
 
-    query: OrderQuery
+    query: StaffQuery
     oldest_ms: int | None
     too_new_ms: int | None
 
     def matches(self, order: Order) -> bool:
-        """Return whether the order meets all conditions, apart from its number and what its open returns wait for."""
+        """Return whether the order meets all conditions, apart from those that only an index tells."""
         query = self.query
         return (
             query.state in (None, order.state)
             and query.user_id in (None, order.user_id)
             and query.needs_attention in (None, bool(order.needs_attention))
             and (query.attention_code is None or query.attention_code in order.attention_codes)
-            and (query.waits_for is None or _may_wait_for(order, query.waits_for))
             and (self.oldest_ms is None or order.created_ms >= self.oldest_ms)
             and (self.too_new_ms is None or order.created_ms < self.too_new_ms)
             and (query.sku is None or any(line.sku.lower() == query.sku.lower() for line in order.lines))
@@ -193,11 +174,23 @@ class _Criteria(Struct, frozen=True):
         begin, end = span_of(self.oldest_ms, self.too_new_ms)
         return self._after_cursor(begin), end
 
+    def ids(self) -> range:
+        """Return the ids that the page may have. The range may be some seconds too long. Raises `Problem`
+        `invalid_parameter`."""
+        begin, end = span_of(self.oldest_ms, self.too_new_ms)
+        start, stop = id_at(end[:-1]) if end else 0, (id_at(begin) if begin else ID_MAX) + 1
+        if place := after_cursor(self.query.starting_after)[:-1]:
+            if not place.isdigit():
+                raise parameter_problem("starting_after", "invalid_value", "This is not the next_cursor of this list")
+            last = id_at(place)
+            return range(max(start, last + 1), stop) if self.query.oldest_first else range(start, min(stop, last))
+        return range(start, stop)
+
     def _after_cursor(self, begin: bytes) -> bytes:
         return max(begin, after_cursor(self.query.starting_after))
 
 
-def _criteria(query: OrderQuery) -> _Criteria:
+def _criteria(query: StaffQuery) -> _Criteria:
     """Return the criteria of a query. Raises `Problem` `invalid_parameter`."""
     oldest_ms = moment_of("placed_from", query.placed_from)
     too_new_ms = moment_of("placed_to", query.placed_to)
@@ -209,35 +202,58 @@ def _criteria(query: OrderQuery) -> _Criteria:
 class OrderSearch:
     """Finds orders."""
 
-    def __init__(self, store: kvstore.Client, audit: AuditLog) -> None:
+    def __init__(self, store: kvstore.Client, audit: AuditLog, index: OrderIndex) -> None:
         self._store = store
         self._audit = audit
+        self._index = index
 
     async def page(self, caller: Caller, query: OrderQuery, staff: StaffRequest | None) -> Page[OrderBody]:
         """Return a page of the orders that meet the query, and that the caller may read. `staff` is None for customers.
-        Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`."""
+        Raises `Problem`: `forbidden`, `invalid_parameter`, `invalid_token`, `store_unavailable`."""
         if not caller.is_staff:
             for_staff = (query.needs_attention, query.attention_code, query.waits_for)
             if any(one is not None for one in for_staff) or query.user_id not in (None, caller.user_id):
                 raise Problem("forbidden", "Only staff may search the orders of others")
             query = msgspec.structs.replace(query, user_id=caller.user_id)
-        wanted = _criteria(query)
+        wanted = _criteria(StaffQuery(**msgspec.structs.asdict(query)))
         if staff is not None and query.user_id is not None and query.user_id != caller.user_id:
             await self._audit.record_view(staff, query.user_id)
-        found = await self._candidates(wanted)
-        chosen: list[OrderBody] = []
+        index = _NO_INDEX if query.waits_for is None else await self._index.snapshot()
+        if not index.is_complete:
+            raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
+        page = await self._orders(wanted, index)
+        return page.showing(map(order_of, page.data))
+
+    async def with_contacts(self, query: StaffQuery, staff: StaffRequest) -> OrderListBody:
+        """Return a page of orders with their contacts. Raises `Problem`: `invalid_parameter`, `invalid_token`."""
+        wanted, index = _criteria(query), await self._index.snapshot()
+        page = await self._orders(wanted, index)
+        contacts = await read_contacts(self._store, [order.id for order in page.data])
+        customers = {order.user_id for order in page.data} | ({query.user_id} if query.user_id else set())
+        if customers or query.q is not None:
+            await self._audit.record_view(staff, *customers)
+        listed = [
+            ListedOrderBody(order_of(order), contacts.get(order.id), order.attention_codes, order.version)
+            for order in page.data
+        ]
+        return OrderListBody(listed, page.has_more, page.next_cursor, index.counts(), index.is_complete)
+
+    async def _orders(self, wanted: _Criteria, index: Snapshot) -> Page[Order]:
+        query = wanted.query
+        found = await self._candidates(wanted, index)
+        chosen: list[Order] = []
         looked_at = lines_scanned = lines_shown = 0
         is_full = False
         while looked_at < len(found.ids) and not is_full:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
-            keys = map(order_key, found.ids[looked_at : looked_at + size])
-            orders = await read_values(self._store, keys, decode_order)
-            matching = await self._matching(wanted, orders)
-            for order in orders:
+            for record in await read_keys(self._store, map(order_key, found.ids[looked_at : looked_at + size])):
                 looked_at += 1
+                if record is None:  # a number that no order has
+                    continue
+                order = decode_order(record.value)
                 lines_scanned += len(order.lines)
-                if order.id in matching:
-                    chosen.append(order_of(order))
+                if wanted.matches(order) and (query.waits_for is None or index.waits_for(order.id, query.waits_for)):
+                    chosen.append(order)
                     lines_shown += len(order.lines)
                 is_full = (
                     len(chosen) == query.limit or lines_shown >= _LINES_SHOWN_MAX or lines_scanned >= _LINES_SCANNED_MAX
@@ -247,22 +263,14 @@ class OrderSearch:
         more = found.more or looked_at < len(found.ids)
         return Page(chosen, more, cursor_of(found.places[looked_at - 1]) if more else None)
 
-    async def _matching(self, wanted: _Criteria, orders: list[Order]) -> set[int]:
-        """Return the ids of those orders that meet all conditions."""
-        ids = [order.id for order in orders if wanted.matches(order)]
-        wait = _OF_RETURNS.get(wanted.query.waits_for)
-        if wait is None:
-            return set(ids)
-        entries = await read_keys(self._store, (open_return_key(wait, order_id) for order_id in ids))
-        return {order_id for order_id, entry in zip(ids, entries, strict=True) if entry is not None}
-
-    async def _candidates(self, wanted: _Criteria) -> _Candidates:
+    async def _candidates(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
         """Return the candidates from the index that leaves the fewest."""
         query = wanted.query
         if query.number is not None:
             order_id = parse_order_number(query.number)
-            is_there = order_id is not None and await self._store.get(order_key(order_id)) is not None
-            return _Candidates([b""], [order_id], False) if order_id is not None and is_there else _NOTHING
+            return _NOTHING if order_id is None else _Candidates([b""], [order_id], False)
+        if query.q is not None or query.oldest_first:
+            return await self._from_index(wanted, index)
         if query.needs_attention or query.attention_code is not None:
             return await self._merged([ATTENTION], wanted, wanted.scan_limit("needs_attention"))
         if query.user_id is not None:
@@ -276,11 +284,30 @@ class OrderSearch:
             places = [record.key[len(prefix) :] for record in found.records[:scan_limit]]
             ids = [int(place.rpartition(b"/")[2]) for place in places]
             return _Candidates(places, ids, len(found.records) > scan_limit)
-        if query.waits_for in _OF_RETURNS:
-            return await self._merged([open_returns_of(_OF_RETURNS[query.waits_for])], wanted, wanted.scan_limit())
-        possible = list(OrderState) if query.waits_for is None else [OrderState.CONFIRMED]
-        states = [state for state in possible if query.state in (None, state)]
+        if query.waits_for is not None:
+            return await self._from_index(wanted, index)
+        states = [state for state in OrderState if query.state in (None, state)]
         return await self._merged(indexes_of(states), wanted, wanted.scan_limit("state"))
+
+    async def _from_index(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
+        query, among, scan_limit = wanted.query, wanted.ids(), wanted.scan_limit("waits_for")
+        ids = await index.find(query.q, query.waits_for, among, scan_limit + 1, oldest_first=query.oldest_first)
+        named = [one for one in await self._named(query) if one in among]
+        ids = sorted({*ids, *named}, reverse=not query.oldest_first)
+        return _Candidates([inverted(one) for one in ids[:scan_limit]], ids[:scan_limit], len(ids) > scan_limit)
+
+    async def _named(self, query: StaffQuery) -> list[int]:
+        """Return the orders that the typed text names by their number, by that of an invoice, or by their account."""
+        if query.q is None:
+            return []
+        ids = [*filter(None, [parse_order_number(query.q)])]
+        if invoice := _INVOICE.fullmatch(query.q.strip()):
+            key = summary_key(int(invoice[1].replace("-", "")))
+            ids += [summary.order_id for summary in await read_values(self._store, [key], decode_summary)]
+        if query.or_user_id is not None:
+            found = await self._store.range(prefix=user_orders_of(query.or_user_id), limit=SCANNED_MAX, keys_only=True)
+            ids += [int(record.key.rpartition(b"/")[2]) for record in found.records]
+        return ids
 
     async def _merged(self, prefixes: list[bytes], wanted: _Criteria, scan_limit: int) -> _Candidates:
         """Return the candidates of several indexes by inverted id, merged."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from services.contracts import credit
-from services.contracts.orders import NoteBody, OrderBody, PaymentMethodBody, is_guest
+from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages.backend import Refusal, pointer_to
@@ -24,26 +25,30 @@ from services.pages.rendering import View
 from services.pages.routing import Action, Page, Who
 from services.pages.shop.orders import ID
 from services.pages.staff.overview import JOB_ACTIONS, day_of
+from services.pages.staff.packing import tracking_of
 from services.pages.visit import Visit
 from services.pages.wording import JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
-from services.shared.store.ids import parse_order_number
 from services.shared.web import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
 _ORDERS_SHOWN: Final = 25
+_EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
 _JOBS_READ: Final = 100  # if more jobs have failed, an order's page may miss its own. The page of jobs has all
 
 
-async def _search(visit: Visit, words: str, filters: dict[str, str | None]) -> paging.Page[OrderBody]:
-    """Return a page of orders. `words` is an email, an order's number, a SKU, or empty. Raises `Refusal`."""
-    if "@" in words:  # only the user service knows emails
-        accounts = (await visit.users.get("/v1/users", paging.Page[AccountForStaffBody], email=words)).data
-        if not accounts or filters["user_id"] not in ("", str(accounts[0].id)):
-            return paging.Page([], False, None)
-        found_by = {"user_id": str(accounts[0].id)}
-    else:
-        found_by = {"number" if parse_order_number(words) is not None else "sku": words}
-    return await visit.orders.page("/v1/orders", paging.Page[OrderBody], _ORDERS_SHOWN, **(filters | found_by))
+async def _account_of(visit: Visit, words: str) -> int | None:
+    """Return the id of the account with this email. Its orders may have another email, or none. Raises `Refusal`."""
+    if not _EMAIL.fullmatch(words):
+        return None
+    try:
+        found = await visit.optional(
+            visit.users, visit.users.get("/v1/users", paging.Page[AccountForStaffBody], email=words)
+        )
+    except Refusal as refusal:
+        if refusal.code != "invalid_parameter":
+            raise
+        return None  # no account can have such an email
+    return found.data[0].id if found and found.data else None
 
 
 async def show_orders(visit: Visit) -> View:
@@ -58,11 +63,14 @@ async def show_orders(visit: Visit) -> View:
         **({"needs_attention": "true"} if waits_for == "attention" else {"waits_for": waits_for}),
     }
     try:
-        page = await _search(visit, words, filters)
+        account = await _account_of(visit, words)
+        page = await visit.orders.get(
+            "/v1/staff-orders", OrderListBody, q=words, or_user_id=account, limit=_ORDERS_SHOWN, **filters
+        )
     except Refusal as refusal:
-        if refusal.code not in ("invalid_parameter", "users_away"):
+        if refusal.code != "invalid_parameter":
             raise
-        visit.refusal, page = refusal, paging.Page([], False, None)
+        visit.refusal, page = refusal, OrderListBody([], False, None, {}, True)
     text = visit.reader.text
     return View(
         "staff/orders.html",
@@ -98,6 +106,7 @@ async def show_order(visit: Visit) -> View:
         seen=view.version,
         notes=notes,
         customer=customer,
+        titles={one.provider: one.title for one in methods},
         has_link=is_guest(order.user_id),
         has_credit=not is_guest(order.user_id) and any(one.provider == credit.PROVIDER for one in methods),
         parked=list(filter(is_ours, parked.data)),
@@ -149,9 +158,13 @@ async def refund(visit: Visit) -> None:
 
 
 async def ship(visit: Visit) -> None:
-    body = {"lines": visit.pieces(), "carrier": visit.text("carrier"), "tracking": visit.text("tracking")}
-    await visit.command(order_path(visit, "/shipments"), body)
+    await visit.command(order_path(visit, "/shipments"), {"lines": visit.pieces(), **tracking_of(visit)})
     visit.say(N_("The parcel is shipped."))
+
+
+async def change_tracking(visit: Visit) -> None:
+    await visit.command(_part(visit, "shipments", "tracking"), tracking_of(visit))
+    visit.say(N_("The tracking is saved."))
 
 
 async def deliver(visit: Visit) -> None:
@@ -232,6 +245,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
     "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),
     "ship": ship,
+    "tracking": change_tracking,
     "deliver": deliver,
     "lose": lose,
     "take-back": take_back,

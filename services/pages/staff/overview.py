@@ -8,7 +8,7 @@ from datetime import date, datetime, timedelta
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from services.contracts.orders import OrderBody, StaffOrderBody, StatisticsBody
+from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
 from services.pages.backend import Refusal, Service
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -62,20 +62,20 @@ async def _queues(visit: Visit) -> list[Queue]:
 
 
 async def show_overview(visit: Visit) -> View:
-    async def orders(**filters: str) -> paging.Page[OrderBody]:
-        return await visit.orders.page("/v1/orders", paging.Page[OrderBody], _OF_EACH_LIST, **filters)
+    async def orders(**filters: str) -> OrderListBody:
+        return await visit.orders.get("/v1/staff-orders", OrderListBody, limit=_OF_EACH_LIST, **filters)
 
-    async def attention() -> paging.Page[StaffOrderBody]:
-        page = await orders(needs_attention="true")
-        details = (visit.orders.get(f"/v1/orders/{order.id}/details", StaffOrderBody) for order in page.data)
-        return page.showing(await asyncio.gather(*details))
+    async def work() -> tuple[OrderListBody, dict[str, OrderListBody]]:
+        urgent = await orders(needs_attention="true")
+        names = [name for name in WORK_LISTS if urgent.counts[WaitsFor(name)]]
+        lists = await asyncio.gather(*(orders(waits_for=name, oldest_first="true") for name in names))
+        return urgent, dict(zip(names, lists, strict=True))
 
     reader = visit.reader
     day = day_of(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    urgent, lists, statistics, queues, (_, steps) = await asyncio.gather(
-        attention(),
-        asyncio.gather(*(orders(waits_for=name) for name in WORK_LISTS)),
+    (urgent, lists), statistics, queues, (_, steps) = await asyncio.gather(
+        work(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _queues(visit),
         read_steps(visit),
@@ -86,7 +86,7 @@ async def show_overview(visit: Visit) -> View:
     return View(
         "staff/overview.html",
         urgent=urgent,
-        lists={name: page for name, page in zip(WORK_LISTS, lists, strict=True) if page.data or page.has_more},
+        lists=lists,
         queues=queues,
         next_steps=[step for step in steps.values() if not step.is_done],
         day=day,

@@ -42,6 +42,7 @@ KEPT_S: Final = 35 * 24 * 3600
 _SCANNED_MAX: Final = 500  # records for one read: a few milliseconds of the processor
 _EVENTS_SCANNED_MAX: Final = 2000  # the same, if the records are those of large orders
 _PLACE: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
+_DAMAGED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)  # not JSON, or of another shape
 
 Happened = tuple[str, str, dict[str, Any]]  # type, subject, data
 
@@ -82,7 +83,7 @@ class EventLog:
         self.prefix = service.prefix + b"events/"
         self.end = kvstore.prefix_end(self.prefix)
         self.newest = kvstore.Range(self.prefix, self.end, limit=1, reverse=True)
-        self._swept = service.prefix + b"event-swept"
+        self.swept_key = service.prefix + b"event-swept"
         self._expand = expand
         self._lasting_types = lasting
         self._lasting = service.prefix + b"event-lasting/"
@@ -104,7 +105,7 @@ class EventLog:
         try:
             at_ms, stored, trace = msgspec.structs.astuple(_decode(record.value))
             happened = [one for short in stored for one in self._expand(short)]
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # not JSON, or of another shape
+        except _DAMAGED:
             log.error("a record of the log of events cannot be read", key=record.key.decode())
             at_ms, happened, trace = 0, [(UNREADABLE_TYPE, "events", {})], ""
         place, source, time = _place(record).decode(), f"/{self.service}", timestamp(at_ms)
@@ -112,6 +113,14 @@ class EventLog:
             Event("1.0", f"{place}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{place}-{n:03d}", data, trace)
             for n, (type_, subject, data) in enumerate(happened)
         ]
+
+    def happened_in(self, record: kvstore.Record) -> list[Happened] | None:
+        """Return only what has happened in a record of the log, which is faster than `events_of`. Return None if the
+        record is damaged."""
+        try:
+            return [one for short in _decode(record.value).events for one in self._expand(short)]
+        except _DAMAGED:
+            return None
 
     def last_of(self, newest: kvstore.RangeResult) -> Event | None:
         """Return the last event in the result of the read `newest`, or None if there is none."""
@@ -129,7 +138,7 @@ class EventLog:
 
     async def swept(self, store: kvstore.Client) -> str:
         """Return the id of the newest event that was deleted, or an empty text."""
-        record = await store.get(self._swept)
+        record = await store.get(self.swept_key)
         return record.value.decode() if record is not None else ""
 
     async def read(self, store: kvstore.Client, after: str, limit: int, types: Collection[str] = ()) -> Batch:
@@ -196,7 +205,7 @@ class EventLog:
         """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. Put the lasting ones
         aside. Return the sequence of the newest event that was ever deleted."""
         while True:
-            record = await store.get(self._swept)
+            record = await store.get(self.swept_key)
             swept = record.value.decode() if record is not None else ""
             end, aside = b"", []
             for one in (await store.range(self.prefix, self.end, limit=_SCANNED_MAX)).records:
@@ -211,8 +220,8 @@ class EventLog:
             if not end:
                 return sequence_of(swept)
             await store.txn(
-                [kvstore.unchanged(self._swept, record.mod_revision if record is not None else 0)],
-                [kvstore.Delete(self.prefix, end), kvstore.Put(self._swept, swept.encode()), *aside],
+                [kvstore.unchanged(self.swept_key, record.mod_revision if record is not None else 0)],
+                [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, swept.encode()), *aside],
             )
 
 

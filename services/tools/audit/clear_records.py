@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from services.orders.invoices.records import BUYERS, Buyer
 from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
+from services.orders.staff.index import BLOCKS, Block
 from services.shared.events.records import Subscription, subscriptions_of
 from services.shared.store.audit_log import EntryOrigin, origins_of
 from services.shared.store.owners import Service
@@ -38,6 +39,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     ADDRESSES: ShipTo,
     BUYERS: Buyer,
     NOTES: Note,
+    BLOCKS: Block,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),
     **dict.fromkeys(map(subscriptions_of, Service), Subscription),
 }

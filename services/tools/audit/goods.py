@@ -49,14 +49,14 @@ def _contents(shipments: list[Shipment]) -> Counter[str]:
 
 @ORDER_CHECKS("line_bounds")
 def line_bounds(case: Case) -> Iterator[Difference]:
-    """In each line, 0 ≤ returning + returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld. No number is
-    negative."""
+    """In each line, returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld, and returning + returned ≤
+    shipped. No number is negative."""
     for line in case.order.lines:
         back = line.returning + line.returned
         numbers = (line.returning, line.returned, line.cancelled, line.unheld)
         left = line.quantity - line.cancelled - line.unheld
-        if min(numbers) < 0 or not back <= line.delivered <= line.shipped <= left:
-            found = f"{back}, {line.delivered}, {line.shipped}, {left} of {line.sku}"
+        if min(numbers) < 0 or back > line.shipped or not line.returned <= line.delivered <= line.shipped <= left:
+            found = f"{line.returned} (+ {line.returning}), {line.delivered}, {line.shipped}, {left} of {line.sku}"
             yield Difference(case.key, "returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld", found)
 
 

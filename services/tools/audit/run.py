@@ -33,6 +33,7 @@ from services.tools.audit.orders import OrderPass
 from services.tools.audit.prices import check_coupons
 from services.tools.audit.recorded_changes import check_recorded_changes
 from services.tools.audit.shop import check_shop
+from services.tools.audit.staff_index import check_staff_index
 from services.tools.audit.view import Progress, View
 
 # If a revision is forgotten three times, the store keeps too little history for its size.
@@ -130,6 +131,7 @@ async def _run(
     await over_orders.unpaid_cash.check(view)
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
+    checked["index entries"] += await check_staff_index(view)
     checked["stored answers"] = await answers.check_answers(view)
     checked["carts"] = await answers.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)

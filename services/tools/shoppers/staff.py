@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from services.contracts import credit
 from services.contracts.orders import is_guest
@@ -158,6 +159,7 @@ class Staff:
         """Go through the list of confirmed orders again and again: capture the money, ship, and deliver."""
         while True:
             await self._tried(self._through("?state=confirmed&limit=50", self._pack))
+            await self._tried(self._take_a_call())
             await asyncio.sleep(IDLE_S)
 
     async def run_attention(self) -> None:
@@ -197,6 +199,25 @@ class Staff:
             if not page["has_more"]:
                 return
             cursor = f"&starting_after={page['next_cursor']}"
+
+    async def _take_a_call(self) -> None:
+        """Search for an order of the packing list by what its customer might say, and read its packing slip. Raises
+        `Broken` if the search does not find it."""
+        query = "?waits_for=shipment&oldest_first=true&limit=5"
+        listed = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body["data"]
+        if not listed:
+            return
+        one = self._chance.choice(listed)
+        order, to = one["order"], (one["contact"] or {}).get("ship_to", {})
+        said = [order["number"][-6:], to.get(self._chance.choice(("name", "postal_code")), "")]
+        query = "?" + urlencode({"q": " ".join(said), "limit": 100})
+        found = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body
+        is_found = any(other["order"]["id"] == order["id"] for other in found["data"])
+        if not is_found and found["is_complete"] and not found["has_more"]:
+            details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
+            if details["contact"] == one["contact"]:  # otherwise it has changed meanwhile
+                raise Broken(f"the search for staff does not find order {order['id']}")
+        await self._account.ask("GET", "/v1/packing-slips", query=f"?orders={order['id']}")
 
     async def _pack(self, listed: Any) -> None:
         overview = await self._overview(listed["id"])  # the list may be old
@@ -256,6 +277,8 @@ class Staff:
             await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, seen=seen)
             return
         body = {"lines": lines, "carrier": "Post", "tracking": f"P{self._chance.getrandbits(32):08X}"}
+        if self._happens(0.2):
+            del body["tracking"]  # `_deliver` adds it
         allowed = (*_OVERTAKEN, _NO_ADDRESS, _SOLD_OUT)
         try:
             await self._change(
@@ -284,6 +307,9 @@ class Staff:
         for shipment in (await self._account.ask("GET", "/v1/orders/{}/shipments", order_id)).body:
             if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._happens(0.3))):
                 continue
+            if not shipment["tracking"]:
+                path, label = "/v1/orders/{}/shipments/{}/tracking", {"carrier": "Post", "tracking": f"L{order_id}"}
+                await self._do(path, order_id, shipment["number"], body=label)
             missing = {line["sku"]: line["quantity"] for line in shipment["missing"]}
             left = [line for line in shipment["lines"] if line["quantity"] > missing.get(line["sku"], 0)]
             ending = "deliver"

@@ -3,6 +3,7 @@ function returns the key that the check must name."""
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -1015,3 +1016,13 @@ async def an_open_return_of_an_order_without_returns(it: Damaged) -> str:
     key = f"orders/open-return/decision/{LARGEST - it.orders['placed']:016d}"
     await it.put(key, b"")
     return key
+
+
+@damage("staff_index")
+async def an_erased_address_stays_in_the_index(it: Damaged) -> str:
+    newest = (await it.keys("orders/events/"))[-1].rpartition("/")[2]
+    await it.put("orders/order-index-position", {"v": 1, "event": newest, "next_order": "", "form": 1})
+    block = {"v": 1, "ids": sorted(it.orders.values()), "marks": base64.b64encode(b"@" * len(it.orders)).decode()}
+    await it.put(f"orders/order-index/{0:016d}", {**block, "text": ""})
+    await it.delete_all("orders/order-address/")
+    return "orders/order-index/"

@@ -291,7 +291,9 @@ def test_a_lost_parcel_that_arrives_too_late_can_only_be_taken_back(shipped: Ord
         shipped.cancel_line("cup", 1)
     before, (on_hand, _) = shipped.order, stock_of(shipped)
     shipped.deliver(1)
-    shipped.ask_to_return("cup", 1, is_accepted=True)
+    in_other_parcels = {"shipped": 2, "cancelled": 1}[instead]
+    assert before.lines[0].returnable == in_other_parcels
+    shipped.ask_to_return("cup", in_other_parcels + 1, is_accepted=True)
     assert shipped.order == before
     shipped.take_back(1, LineItem("cup", 1))
     assert stock_of(shipped) == (on_hand + 1, 0)

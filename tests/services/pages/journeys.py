@@ -158,7 +158,7 @@ def open_order(staff: Person, customer: Person) -> None:
     """Find the order that the customer looks at, by its number."""
     number = customer.page.get_by_role("heading", level=1).inner_text().split()[-1]
     staff.page.goto("/staff/orders")
-    staff.type({"Number, email or SKU": number})
+    staff.type({"Name, phone, email or number": number})
     staff.press("Search")
     staff.press(number)
 
@@ -246,6 +246,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
+        "staff-packing": "/staff/packing",
+        "staff-slips": f"/staff/packing/slips?order={returning}",
         "demo": "/demo", "mails": "/demo/mails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
     }  # fmt: skip

@@ -99,11 +99,11 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     for search, is_found in {
         f"q={number.lower()}": True, "q=ada@example.com": True, "q=eve@example.com": False,
         "q=ADA@example.com&state=expired": False, "q=ada@example.com&user_id=1": False, "q=cup": True,
-        "q=pot": False, "state=expired": False,
+        "q=pot": False, "q=two+words": False, "state=expired": False,
         "from=2001-01-01&to=2999-01-01": True, "to=2001-01-01": False,
     }.items():  # fmt: skip
         assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
-    assert "The search is not valid" in (await staff.open("/staff/orders?q=two+words")).text("[role=alert]")
+    assert "The search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
 
 
 async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(

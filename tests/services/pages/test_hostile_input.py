@@ -193,7 +193,7 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
         (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),
         (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/variant?sku=cup "
          "/staff/new-product /staff/categories /staff/prices /staff/coupons /staff/invoices "
-         "/staff/customers /staff/jobs"),
+         "/staff/customers /staff/jobs /staff/packing /staff/packing/slips"),
     ):  # fmt: skip
         found += [one async for one in of_pages(visitor, *addresses.split())]
     return found

@@ -134,6 +134,7 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
         "/products/cup",
         "/staff",
         "/staff/orders",
+        "/staff/packing",
         "/staff/products",
         "/staff/prices",
         "/staff/coupons",

@@ -1,0 +1,396 @@
+"""The index for staff: for each order, the text by which it is found (`terms.py`), and the work that it waits for.
+
+| key, after `orders/` | holds |
+|---|---|
+| `order-index/{lowest id}` | `Block`: the entries of some hundred orders, up to the lowest id of the next block |
+| `order-index-position` | `Position`: how far the blocks follow the log of events |
+
+Rules
+1. A sale writes nothing for the index. The log of events says which orders have changed. Their entries are made
+   again from their records, many at once. So each change of an order's address, parcels or work needs an event.
+2. One transaction writes blocks and the position, if nobody else has moved it. So any number of processes may try.
+3. A worker catches up every second, and each search does the rest first. So a search sees all earlier changes.
+4. The text is encrypted with the shop's key. When an order's address is erased, its entry loses all personal data.
+5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
+   once in `KEPT_S`, so erased data leaves the memory too.
+6. If the position is missing, or if events were lost, all entries are made again. Meanwhile the old ones serve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+from array import array
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+import structlog
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.orders import PaymentFlow, WaitsFor
+from services.contracts.states import OrderState, PaymentState
+from services.orders.order.public_events import EVENT_LOG
+from services.orders.order.records import (
+    Order,
+    ReturnWait,
+    ShipTo,
+    address_key,
+    decode_order,
+    decode_payment,
+    decode_shipment,
+    open_return_key,
+    order_key,
+    part_key,
+)
+from services.orders.order.texts import open_texts
+from services.orders.staff.terms import FORM, Terms, line_of
+from services.shared.events.envelope import sequence_of
+from services.shared.store.owners import Service, from_reserve
+from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
+from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
+from services.shared.store.sealing import Personal
+
+BLOCKS: Final = b"orders/order-index/"
+POSITION_KEY: Final = b"orders/order-index-position"
+_ORDERS: Final = b"orders/order/"
+
+# The bits of an entry's mark. They are stored, so they never change.
+BITS: Final = {
+    WaitsFor.TRANSFER: 1,
+    WaitsFor.CAPTURE: 2,
+    WaitsFor.SHIPMENT: 4,
+    WaitsFor.DELIVERY: 8,
+    WaitsFor.RETURN_DECISION: 16,
+    WaitsFor.RETURN_GOODS: 32,
+}
+HAS_PERSON: Final = 64
+# For `bytes.translate`: a mark becomes 1 if it has the bit.
+_WITH_BIT: Final = {work: bytes(bool(mark & bit) for mark in range(256)) for work, bit in BITS.items()}
+_OF_RETURNS: Final = {ReturnWait.DECISION: WaitsFor.RETURN_DECISION, ReturnWait.GOODS: WaitsFor.RETURN_GOODS}
+
+# A block of twice this size is split. A change writes a whole block, and a search reads the key of each.
+BLOCK_BYTES: Final = 24 * 1024
+_ENTRY_BYTES: Final = 16  # beside its line
+# For one transaction. With the longest lines and the largest blocks, it stays below 1 MiB.
+_ORDERS_AT_ONCE: Final = 200
+_BLOCKS_AT_ONCE: Final = 6
+_PARTS_AT_ONCE: Final = 100  # the largest have 70 KB
+_STEPS_MAX: Final = 25  # for one `catch_up`: some 5,000 new orders, which take about a second
+_EVERY_S: Final = 1.0
+_SEARCHED_AT_ONCE: Final = 10  # blocks; then other requests get their turn
+_SAMPLE_BLOCKS: Final = 8
+
+log = structlog.get_logger("services.orders")
+
+
+class Block(Struct, frozen=True, tag_field="v", tag=1):
+    """The entries of some orders, the oldest first. Each has an id, a byte of `marks`, and a line of `text`."""
+
+    ids: list[int]
+    marks: bytes
+    text: Personal[str]
+
+
+class Position(Struct, frozen=True, tag_field="v", tag=1):
+    """`event` is the key of the newest record of the log that the blocks follow, without the log's prefix. While all
+    entries are made again, `next_order` is the key of the order that comes next. `form` is that of the lines."""
+
+    event: str
+    next_order: str
+    form: int
+
+
+decode_position: Final = msgspec.json.Decoder(Position).decode
+_Entry = tuple[int, str]  # the mark and the line
+
+
+def block_key(lowest_id: int) -> bytes:
+    return b"%b%016d" % (BLOCKS, lowest_id)
+
+
+class _Kept(NamedTuple):
+    """A block as a process keeps it. `counts` are in the order of `BITS`."""
+
+    revision: int
+    ids: Sequence[int]
+    marks: bytes
+    lines: bytes
+    counts: tuple[int, ...]
+
+
+class Snapshot(NamedTuple):
+    """The index at one moment. If `is_complete` is false, it lacks orders or their newest changes."""
+
+    lowest_ids: Sequence[int]
+    blocks: Sequence[_Kept]
+    is_complete: bool
+
+    def counts(self) -> dict[WaitsFor, int]:
+        """Return how many orders wait for each kind of work."""
+        sums = map(sum, zip((0,) * len(BITS), *(block.counts for block in self.blocks), strict=True))
+        return dict(zip(BITS, sums, strict=True))
+
+    def waits_for(self, order_id: int, work: WaitsFor) -> bool:
+        """Return whether an order waits for this work."""
+        if not self.blocks:
+            return False
+        block = self.blocks[bisect.bisect(self.lowest_ids, order_id) - 1]
+        place = bisect.bisect(block.ids, order_id) - 1
+        return place >= 0 and block.ids[place] == order_id and bool(block.marks[place] & BITS[work])
+
+    async def find(
+        self, typed: str | None, work: WaitsFor | None, among: range, limit: int, *, oldest_first: bool
+    ) -> list[int]:
+        """Return the ids of at most `limit` orders that have the typed terms, and wait for `work`."""
+        terms = None if typed is None else Terms(typed, [block.lines for block in self.blocks[-_SAMPLE_BLOCKS:]])
+        first = max(0, bisect.bisect(self.lowest_ids, among.start) - 1)
+        blocks = self.blocks[first : bisect.bisect_left(self.lowest_ids, among.stop)]
+        if work is not None:
+            column = list(BITS).index(work)
+            blocks = [block for block in blocks if block.counts[column]]
+        step = 1 if oldest_first else -1
+        found: list[int] = []
+        for number, block in enumerate(blocks[::step], 1):
+            places = range(len(block.ids)) if terms is None else terms.places_in(block.lines)
+            ids = [block.ids[place] for place in places if work is None or block.marks[place] & BITS[work]]
+            found += [order_id for order_id in ids[::step] if order_id in among]
+            if len(found) >= limit:
+                break
+            if number % _SEARCHED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return found[:limit]
+
+
+class OrderIndex:
+    """Writes and reads the index. One per process. All methods raise `KvError`, except those that run for ever."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._personal = personal_data(store, Service.ORDERS)
+        self._lock = asyncio.Lock()
+        self._listed_at = -1  # the revision of the position for which `_revisions` is right
+        self._revisions: dict[int, int] = {}  # of the blocks, by their lowest ids
+        self._kept: dict[int, _Kept] = {}
+
+    async def catch_up(self) -> bool:
+        """Enter the changes that were made so far. Return False if there are too many: then call it again."""
+        async with self._lock:
+            return await self._catch_up()
+
+    async def snapshot(self) -> Snapshot:
+        """Catch up, and return the index."""
+        async with self._lock:
+            is_complete = await self._catch_up()
+            await self._load()
+            return Snapshot(list(self._kept), list(self._kept.values()), is_complete)
+
+    async def keep_writing(self) -> None:
+        """Catch up every second, until the task is cancelled."""
+        await _repeat(self.catch_up, _EVERY_S)
+
+    async def keep_reading(self) -> None:
+        """Keep the blocks in memory up to date, until the task is cancelled."""
+
+        async def load() -> bool:
+            async with self._lock:
+                await self._load()
+            return True
+
+        await _repeat(load, KEPT_S)
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    async def _list_blocks(self, position: kvstore.RangeResult) -> None:
+        """Learn which blocks there were when the position was read."""
+        revision = revision_of(record_of(position))
+        if revision != self._listed_at:
+            records = self._store.scan(prefix=BLOCKS, revision=position.revision, keys_only=True)
+            self._revisions = {int(record.key[len(BLOCKS) :]): record.mod_revision async for record in records}
+            self._listed_at = revision
+
+    async def _load(self) -> None:
+        position = await self._store.range(POSITION_KEY)
+        await self._list_blocks(position)
+        kept = self._kept
+        changed = [one for one, at in self._revisions.items() if one not in kept or kept[one].revision != at]
+        for start in range(0, len(changed), 2 * _BLOCKS_AT_ONCE):
+            some = changed[start : start + 2 * _BLOCKS_AT_ONCE]
+            for lowest_id, block in (await self._read_blocks(some, position.revision)).items():
+                counts = tuple(block.marks.translate(table).count(1) for table in _WITH_BIT.values())
+                ids = array("q", block.ids)
+                kept[lowest_id] = _Kept(self._revisions[lowest_id], ids, block.marks, block.text.encode(), counts)
+        self._kept = {lowest_id: kept[lowest_id] for lowest_id in sorted(self._revisions)}
+
+    async def _read_blocks(self, lowest_ids: Collection[int], revision: int) -> dict[int, Block]:
+        found = await read_ranges(self._store, [kvstore.Range(block_key(one), revision=revision) for one in lowest_ids])
+        return {
+            lowest_id: await self._personal.decode(Block, records[0].value) if records else Block([], b"", "")
+            for lowest_id, records in zip(lowest_ids, found, strict=True)
+        }
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    async def _catch_up(self) -> bool:
+        goal = None
+        for _ in range(_STEPS_MAX):
+            reads = [kvstore.Range(POSITION_KEY), kvstore.Range(EVENT_LOG.swept_key), EVENT_LOG.newest]
+            stored, swept, newest = (await self._store.txn(success=reads)).ranges
+            if await EVENT_LOG.move_stray(self._store, newest.records):
+                continue
+            last_swept = sequence_of(swept.records[0].text).rpartition("-")[0] if swept.records else ""
+            last = _place_of(newest.records[0]) if newest.records else last_swept
+            goal = last if goal is None else goal
+            position = decode_position(stored.records[0].value) if stored.records else None
+            afresh = Position(last, _ORDERS.decode(), FORM)
+            if position is None or position.form != FORM or position.event < last_swept:
+                position = afresh
+            if position.next_order or position.event < goal:
+                position = await self._step(stored, position, afresh)
+            if position is not None and not position.next_order and position.event >= goal:
+                return True
+        return False
+
+    async def _step(self, stored: kvstore.RangeResult, position: Position, afresh: Position) -> Position | None:
+        """Enter some orders. Return the new position, or None if another process was faster. `afresh` is the position
+        from which all entries are made again."""
+        await self._list_blocks(stored)
+        lowest_ids = sorted({0, *self._revisions})
+        homes: dict[int, int] = {}  # the block of each order
+        touched: set[int] = set()
+        for following, ids in await self._next_orders(position, afresh, stored.revision):
+            position = following
+            for order_id in ids:
+                homes[order_id] = lowest_ids[bisect.bisect(lowest_ids, order_id) - 1]
+                touched.add(homes[order_id])
+            if len(homes) >= _ORDERS_AT_ONCE or len(touched) >= _BLOCKS_AT_ONCE:
+                break
+        changes: defaultdict[int, dict[int, _Entry]] = defaultdict(dict)
+        for order_id, entry in (await self._entries(homes)).items():
+            changes[homes[order_id]][order_id] = entry
+        written: dict[int, bytes] = {}
+        for home, block in (await self._read_blocks(changes, stored.revision)).items():
+            before = dict(zip(block.ids, zip(block.marks, block.text.split("\n")[:-1], strict=True), strict=True))
+            if not changes[home].items() <= before.items():
+                for lowest_id, part in _split(home, before | changes[home]).items():
+                    written[lowest_id] = await self._personal.encode(part, SHOP)
+        puts: list[kvstore.Operation] = [kvstore.Put(block_key(one), value) for one, value in written.items()]
+        # A full store must not keep erased data in the index.
+        puts += [kvstore.Put(POSITION_KEY, encode(position)), from_reserve(Service.ORDERS)]
+        result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_at)], puts)
+        if not result.succeeded:
+            return None
+        self._revisions |= dict.fromkeys(written, result.revision)
+        self._listed_at = result.revision
+        return position
+
+    async def _next_orders(
+        self, position: Position, afresh: Position, revision: int
+    ) -> list[tuple[Position, Collection[int]]]:
+        """Return the next orders to enter, in small groups, each with the position after it."""
+        if position.next_order:
+            start, end = position.next_order.encode(), kvstore.prefix_end(_ORDERS)
+            page = await self._store.range(start, end, limit=_ORDERS_AT_ONCE, revision=revision, keys_only=True)
+            ids = [int(record.key[len(_ORDERS) :]) for record in page.records]
+            steps: list[tuple[Position, Collection[int]]] = [
+                (replace(position, next_order=f"{order_key(one).decode()}\0"), (one,)) for one in ids
+            ]
+            return steps if page.more else [*steps, (replace(position, next_order=""), ())]
+        start = kvstore.key_after(EVENT_LOG.prefix + position.event.encode())
+        page = await self._store.range(start, EVENT_LOG.end, limit=2 * _ORDERS_AT_ONCE, revision=revision)
+        steps = []
+        if not await EVENT_LOG.move_stray(self._store, page.records):
+            for record in page.records:
+                happened = EVENT_LOG.happened_in(record)
+                if happened is None:  # it may have named any order
+                    return [(afresh, ())]
+                named = {data["order_id"] for _, _, data in happened if isinstance(data.get("order_id"), int)}
+                steps.append((Position(_place_of(record), "", FORM), named))
+        return steps
+
+    async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:
+        """Return the entries of these orders. If an order changes meanwhile, a later event names it again."""
+        orders = await read_values(self._store, map(order_key, ids), decode_order)
+        addresses = await read_keys(self._store, [address_key(order.id) for order in orders])
+        marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
+
+        paying = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
+        keys = [part_key("payment", order.id, order.live_payment) for order in paying]
+        for payment in await read_values(self._store, keys, decode_payment):
+            if payment.flow is PaymentFlow.TRANSFER and payment.state is PaymentState.REQUIRES_ACTION:
+                marks[payment.order_id] |= BITS[WaitsFor.TRANSFER]
+
+        waits = [(wait, order.id) for order in orders if order.returns for wait in ReturnWait]
+        found = await read_keys(self._store, [open_return_key(*one) for one in waits])
+        for (wait, order_id), record in zip(waits, found, strict=True):
+            if record is not None:
+                marks[order_id] |= BITS[_OF_RETURNS[wait]]
+
+        tracking: defaultdict[int, list[str]] = defaultdict(list)
+        keys = [part_key("shipment", order.id, number + 1) for order in orders for number in range(order.shipments)]
+        for start in range(0, len(keys), _PARTS_AT_ONCE):
+            shipments = await read_values(self._store, keys[start : start + _PARTS_AT_ONCE], decode_shipment)
+            opened = await open_texts(self._store, encode([shipment.tracking for shipment in shipments]))
+            for shipment, number in zip(shipments, msgspec.json.decode(opened, type=list[str]), strict=True):
+                tracking[shipment.order_id].append(number)
+
+        entries = {}
+        for order, address in zip(orders, addresses, strict=True):
+            ship_to = None if address is None else await self._personal.decode(ShipTo, address.value)
+            mark = marks[order.id] | (0 if ship_to is None else HAS_PERSON)
+            entries[order.id] = mark, line_of(order, ship_to, tracking.get(order.id, ()))
+        return entries
+
+
+def _work_of(order: Order) -> Iterable[WaitsFor]:
+    """Yield the work that the order's own record tells."""
+    if order.state is not OrderState.CONFIRMED:
+        return
+    is_paid = order.captured >= order.total or order.captured >= order.owed  # `owed` takes longer
+    if not is_paid:
+        yield WaitsFor.CAPTURE
+    if (is_paid or order.is_due_on_delivery) and any(line.open for line in order.lines):
+        yield WaitsFor.SHIPMENT
+    if order.shipments and any(line.shipped > line.delivered for line in order.lines):
+        yield WaitsFor.DELIVERY
+
+
+def _place_of(event: kvstore.Record) -> str:
+    return event.key[len(EVENT_LOG.prefix) :].decode()
+
+
+def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
+    """Return the blocks for the entries of one block, by their lowest ids."""
+    ids = sorted(entries)
+    sizes = [len(entries[order_id][1].encode()) + _ENTRY_BYTES for order_id in ids]
+    groups: dict[int, list[int]] = {lowest_id: ids}
+    if sum(sizes) > 2 * BLOCK_BYTES:
+        groups[lowest_id], filled = [], 0
+        for order_id, size in zip(ids, sizes, strict=True):
+            if filled >= BLOCK_BYTES:
+                lowest_id, groups[order_id], filled = order_id, [], 0
+            groups[lowest_id].append(order_id)
+            filled += size
+    return {
+        lowest: Block(
+            group, bytes([entries[one][0] for one in group]), "".join([f"{entries[one][1]}\n" for one in group])
+        )
+        for lowest, group in groups.items()
+    }
+
+
+async def _repeat(work: Callable[[], Awaitable[bool]], every_s: float) -> None:
+    """Do `work` after each pause, and again at once while it returns False."""
+    while True:
+        await asyncio.sleep(every_s)
+        try:
+            while not await work():
+                pass
+        except kvstore.KvError as error:
+            log.warning("the index of orders waits for the store", code=error.code)
+        except Exception as error:  # a damaged record must not stop the worker's jobs
+            log.error("the index of orders has failed", exc_info=error)
+            await asyncio.sleep(KEPT_S)

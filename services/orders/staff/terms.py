@@ -1,0 +1,170 @@
+"""The terms that staff may type to find an order, and the line of text by which the index finds it.
+
+| the order has | it is found by |
+|---|---|
+| the name "Anne-Marie Müller" | `muller anne`, `mueller`, `annemarie`, `mül` |
+| the name "张伟" | `张伟`, `伟`, `zhang wei` |
+| the phone "+44 20 7946 0018" | `020 7946 0018`, `0044 2079460018`, `0018` |
+| the postal code "WC2A 2JR" | `wc2a2jr`, `WC2A 2JR`, `wc2a` |
+| the email "a.lovelace@example.com" | `a.lovelace`, `example.com`, `velac` |
+| the number "0A2C-4E6G-8HJK" | `8hjk`, `4E6G-8HJK` |
+| a tracking number | all of it, or its end |
+| a SKU | all of it |
+
+An order must have all terms. Neighbours may also count as one term, because people put blanks where they like.
+
+A line has only letters and digits, without capitals and accents. Signs between them say what a part is:
+
+     ada lovelace wc2a 2jr wc2a2jr;442079460018;0a2c4e6g8hjk#=mug1=| alovelace@examplecom
+
+If you change the lines, raise `FORM`. Then the index is built again.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from anyascii import anyascii
+
+from services.orders.order.records import Order, ShipTo
+
+FORM: Final = 1
+# A usual line has 120 bytes. This is enough for 20 parcels and 100 SKUs. Further SKUs are left out.
+LINE_BYTES_MAX: Final = 2000
+_WORDS_CHARS_MAX: Final = 200  # of all spellings of one name. So two names and an email always fit into a line
+_TERMS_MAX: Final = 8  # more tell nothing new, and each costs time
+_PART_CHARS_MIN: Final = 3  # a shorter end of a number, or part of an email, would find too many orders
+# The last digits of a phone number are the same in all its forms. Before them come the codes that people vary.
+_PHONE_DIGITS: Final = range(6, 10)
+
+# Thai to Burmese, Khmer, Japanese and Chinese, Korean. In these scripts a word may begin at any character.
+_NO_BLANKS: Final = "\u0e00-\u109f\u1780-\u17ff\u3041-\u30fa\u30fc-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
+_RUN_WITHOUT_BLANKS: Final = re.compile(f"([{_NO_BLANKS}]+)")
+_WORD: Final = re.compile(f"[a-z0-9]+|[{_NO_BLANKS}]+")
+_SIGNS: Final = re.compile(f"[^a-z0-9@{_NO_BLANKS}]+")
+_SYLLABLE: Final = re.compile(r"[A-Z][a-z]*")
+_TWO_LETTERS: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"})
+_SPELLED_OUT: Final = re.compile(r"(?<=[aou])e")
+_PHONE_IN_GROUPS: Final = re.compile(r"(?<![\w@])(?:[+(]*(?:\+\d|0)\d*(?:[ ()./-]+\d+){2,}|\d{1,3}(?: \d{1,3}){2,})\b")
+_MISTAKEN: Final = bytes.maketrans(b"oil", b"011")  # an order's number has none of these letters
+
+
+def _folded(text: str) -> str:
+    """Return the text in small letters of ASCII. Only scripts without blanks stay as they are."""
+    if text.isascii():
+        return text.lower()
+    parts = _RUN_WITHOUT_BLANKS.split(unicodedata.normalize("NFKC", text).lower())
+    parts[::2] = [anyascii(part).lower() for part in parts[::2]]
+    return "".join(parts)
+
+
+def _joined(text: str) -> str:
+    return _SIGNS.sub("", _folded(text))
+
+
+def _words_of_name(name: str) -> str:
+    folded = _folded(name)
+    words = _WORD.findall(folded)
+    if len(words) != len(whole := folded.split()):  # "O'Brien"
+        words += map(_joined, whole)
+    words += _WORD.findall(_SPELLED_OUT.sub("", folded))  # "Mueller" is typed as "Müller"
+    if not name.isascii():
+        words += _WORD.findall(_folded(unicodedata.normalize("NFC", name).lower().translate(_TWO_LETTERS)))
+        if runs := _RUN_WITHOUT_BLANKS.findall(folded):
+            latin = [one.lower() for one in _SYLLABLE.findall(anyascii("".join(runs)))]
+            words += ["".join(runs), "".join(reversed(runs)), "".join(latin), "".join(latin[1:]), *latin]
+    return " ".join(dict.fromkeys(words))[:_WORDS_CHARS_MAX]
+
+
+def _words_of_code(code: str) -> str:
+    words = _WORD.findall(code.lower())
+    return " ".join([*words, "".join(words)] if len(words) > 1 else words)
+
+
+def line_of(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) -> str:
+    """Return the line of an order. Without `ship_to` it has nothing that leads to a person, so no tracking numbers."""
+    start, end = f";{order.number.replace('-', '').lower()}#", "|"
+    if ship_to is not None:
+        words = f" {_words_of_name(ship_to.name)} {_words_of_code(ship_to.postal_code)}"
+        if (bill_to := ship_to.bill_to) is not None:
+            words += f" {_words_of_name(bill_to.name)} {_words_of_code(bill_to.postal_code)}"
+        start = f"{words};{_joined(ship_to.phone)}{start}{''.join(_joined(one) + ';' for one in tracking)}"
+        end = f"| {_joined(ship_to.email)[:_WORDS_CHARS_MAX]}"
+    start += f"={'='.join([_joined(line.sku) for line in order.lines])}="
+    return start.encode()[: LINE_BYTES_MAX - len(end.encode())].decode(errors="ignore") + end
+
+
+class _Term:
+    """One term. A line has it if it has one of `anywhere`, or if its email has `in_email`."""
+
+    def __init__(self, text: bytes) -> None:
+        self.anywhere = [b" " + text, b"=%b=" % text] if text.isascii() else [text]
+        self.in_email = text if len(text) >= _PART_CHARS_MIN or b"@" in text else None
+        if len(text) >= _PART_CHARS_MIN:
+            self.anywhere += [text + b";", (text if text.isalpha() else text.translate(_MISTAKEN)) + b"#"]
+        if digits := _phone_digits(text):
+            self.anywhere.append(digits)
+
+    def is_in(self, line: bytes) -> bool:
+        for one in self.anywhere:
+            if line.find(one) >= 0:
+                return True
+        return self.in_email is not None and line.find(self.in_email, line.rfind(b"|")) >= 0
+
+
+def _phone_digits(term: bytes) -> bytes:
+    """Return the digits that a phone number has in all its forms. Empty if the term is not such a number."""
+    digits = term.lstrip(b"0")[-_PHONE_DIGITS[-1] :]
+    return digits if term.isdigit() and len(digits) in _PHONE_DIGITS else b""
+
+
+def _sure_part(term: bytes) -> bytes:
+    """Return a part of a term that each line with this term has."""
+    if term.isdigit():
+        return term.lstrip(b"0")[-_PHONE_DIGITS[-1] :]
+    return term if term.isalpha() else max(re.split(b"[oil]", term), key=len)
+
+
+class Terms:
+    """The text that somebody has typed. `sample` are some lines: they tell which term is the rarest."""
+
+    def __init__(self, typed: str, sample: Sequence[bytes] = ()) -> None:
+        text = _PHONE_IN_GROUPS.sub(lambda found: _joined(found[0]), _folded(typed).replace("(0)", ""))
+        words = [word for one in text.split() for word in ([_joined(one)] if "@" in one else _WORD.findall(one))]
+        terms = [word.encode() for word in words]
+        terms[_TERMS_MAX - 1 :] = filter(None, [b"".join(terms[_TERMS_MAX - 1 :])])
+        # For each term: the term alone, with the next one, with the next two, and so on.
+        self._from = [
+            [(end, _Term(b"".join(terms[start:end]))) for end in range(start + 1, len(terms) + 1)]
+            for start in range(len(terms))
+        ]
+        parts = set(filter(None, map(_sure_part, terms))) or {b"#"}
+        self._rare = sorted(parts, key=lambda part: (sum(text.count(part) for text in sample), -len(part)))[:3]
+
+    def places_in(self, lines: bytes) -> Iterator[int]:
+        """Yield the numbers of the lines that have all terms, from 0. Each line ends with a line feed."""
+        rarest, *others = self._rare
+        place = counted = 0
+        at = lines.find(rarest) if self._from else -1
+        while at >= 0:
+            start, end = lines.rfind(b"\n", 0, at) + 1, lines.find(b"\n", at)
+            for other in others:
+                if lines.find(other, start, end) < 0:
+                    break
+            else:
+                if self._are_in(lines[start:end]):
+                    place, counted = place + lines.count(b"\n", counted, start), start
+                    yield place
+            at = lines.find(rarest, end)
+
+    def _are_in(self, line: bytes) -> bool:
+        reached = {0}
+        for start, terms in enumerate(self._from):
+            if start in reached:
+                for end, term in terms:
+                    if term.is_in(line):
+                        reached.add(end)
+        return len(self._from) in reached

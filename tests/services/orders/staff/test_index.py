@@ -1,0 +1,117 @@
+"""The index for staff follows the orders, and forgets people."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.contracts.orders import WaitsFor
+from services.contracts.states import OrderState
+from services.orders.order.draft import creation
+from services.orders.order.public_events import EVENT_LOG
+from services.orders.order.records import Order, OrderLine, ShipTo
+from services.orders.staff import index
+from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, OrderIndex
+from services.shared.store.audit_log import entries_of
+from services.shared.store.ids import ID_MAX, now_ms, order_number
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import problem
+from tests.services.orders.test_delivery_addresses import erased, paid_for, parcel, path_of
+
+
+async def write_orders(store: kvstore.Client, ids: range) -> None:
+    writes = []
+    for one in ids:
+        lines = (OrderLine("cup", "Cup", 1, 5, 5),)
+        order = Order(one, order_number(one), 7, OrderState.CONFIRMED, "EUR", lines, 5, 0, captured=one % 2 * 5)
+        ship_to = ShipTo(f"Name{one % 10} Smith", "", "", "", "", "", "GB", "")
+        writes += creation(order, await personal_data(store, Service.ORDERS).encode(ship_to, SHOP))
+    await store.txn(success=writes)
+
+
+async def test_processes_share_the_work_and_recover_from_lost_events(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(index, "BLOCK_BYTES", 200)
+    one, other = OrderIndex(store), OrderIndex(store)
+
+    async def check(count: int) -> None:
+        for seen in await asyncio.gather(one.snapshot(), other.snapshot()):
+            assert seen.is_complete
+            assert seen.counts()[WaitsFor.SHIPMENT] == seen.counts()[WaitsFor.CAPTURE] == count // 2
+            found = await seen.find("smith name3", WaitsFor.SHIPMENT, range(ID_MAX), 99, oldest_first=True)
+            assert found == list(range(3, count, 10))
+            assert await seen.find("smith", None, range(5, 30), 2, oldest_first=False) == [29, 28]
+
+    await write_orders(store, range(1, 41, 2))  # before there is an index
+    assert await one.catch_up()
+    await write_orders(store, range(2, 41, 2))  # between the others, in many blocks
+    await check(40)
+    await write_orders(store, range(41, 51))
+    await EVENT_LOG.sweep(store, now_ms() * 2)
+    await check(50)
+    await write_orders(store, range(51, 61))
+    for record in (await store.range(prefix=EVENT_LOG.prefix)).records:
+        await store.put(record.key, b"damaged")
+    await check(60)
+    await store.delete(POSITION_KEY)
+    monkeypatch.setattr(index, "_STEPS_MAX", 1)
+    assert not (await one.snapshot()).is_complete
+
+
+async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -> None:
+    store = paid.shop.store
+
+    async def found(query: str) -> list[int]:
+        return [one["order"]["id"] for one in (await paid.get(f"/v1/staff-orders?{query}", paid.staff))["data"]]
+
+    async def stored() -> str:
+        values = [record.value for record in (await store.range(prefix=BLOCKS)).records]
+        assert b"quill" not in b"".join(values)
+        return "".join(one.text for one in await personal_data(store, Service.ORDERS).decode_all(Block, values))
+
+    ended, on_its_way = [await paid_for(paid, ship_to={**ADDRESS, "name": "Zoë Quill"}) for _ in range(2)]
+    both = [ended["id"], on_its_way["id"]]
+    assert await found("q=quill+zoe") == both[::-1]
+    first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)
+    assert (first["counts"]["shipment"], first["data"][0]["contact"]["ship_to"]["name"]) == (2, "Zoë Quill")
+    assert await found(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == both[1:]
+    assert await found(f"q=old@example.com&or_user_id={paid.buyer.id}") == both[::-1]
+    entries = b"".join(record.value for record in (await store.range(prefix=entries_of(Service.ORDERS))).records)
+    assert entries.count(b"search_orders") == 4
+    assert b"quill" not in entries.lower()
+    await problem(await paid.shop.orders.get("/v1/staff-orders", headers=paid.buyer.headers), 403, "forbidden")
+
+    for order in (ended, on_its_way):
+        await paid.did(paid.staff, f"{path_of(order)}/shipments", {})
+    for tracking in ("JJD 0001 2345", "JJD 0001 2399"):
+        await paid.did(paid.staff, f"{path_of(ended)}/shipments/1/tracking", {"tracking": tracking})
+    assert (await found("q=JJD00012399"), await found("q=JJD00012345")) == (both[:1], [])
+    await paid.did(paid.staff, f"{path_of(ended)}/shipments/1/deliver")
+    await erased(paid)
+    assert await found("q=quill") == both[1:]
+    await paid.did(paid.staff, f"{path_of(on_its_way)}/shipments/1/deliver")
+    assert await found("q=quill") == []
+    assert not re.search("quill|jjd0", await stored())
+    assert await found(f"q={ended['number'][-4:]}") == both[:1]
+
+
+async def test_a_return_needs_no_delivery_and_proves_it(paid: PaidShop) -> None:
+    order = await paid_for(paid, {"cup": 3})
+    path = path_of(order)
+    for _ in range(3):
+        await paid.did(paid.staff, f"{path}/shipments", parcel(1))
+    await paid.did(paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 2}], "reason": "blue"})
+    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "gone"})
+    await problem(await paid.say(paid.staff, f"{path}/shipments/2/lose", {"reason": "gone"}), 409, "order_state")
+    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "yes"})
+    receipt: dict[str, Any] = {"note": "one", "received": [{"sku": "cup", "quantity": 1}]}
+    await paid.did(paid.staff, f"{path}/returns/1/receive", receipt)
+    assert [one["state"] for one in await paid.get(f"{path}/shipments")] == ["lost", "delivered", "shipped"]
+    await paid.becomes(order, refunded=1250)
