@@ -65,7 +65,7 @@ Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
-_PARTS_MAX: Final = 1000  # of a form with files. The editor has 20 variants of 22 fields, and 250 pictures
+_PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 pictures
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page

@@ -7,6 +7,7 @@ the variant that its button puts into the cart, also without JavaScript.
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
@@ -88,8 +89,9 @@ async def show_product(visit: Visit) -> View:
 
 @lru_cache(64)  # the parser is slow for thousands of open tags
 def _cleaned(description: str) -> Markup:
-    """Clean a description once more. Somebody who has taken over the order service must not get a form into a page."""
-    return Markup(nh3.clean(description))  # noqa: S704
+    """Clean a description once more. Somebody who has taken over the order service must not get a form into a page.
+    All headings get the level below the product's name, because a screen reader expects that no level is left out."""
+    return Markup(re.sub(r"<(/?)h[1-6]\b", r"<\1h2", nh3.clean(description)))  # noqa: S704
 
 
 async def _category_path(visit: Visit, product: ProductBody) -> list[CategoryBody]:

@@ -24,7 +24,7 @@ from services.pages.wording import N_, refusal_text
 from services.shared.web import paging
 
 _ADJUSTMENTS_SHOWN: Final = 10
-_VARIANTS_SHOWN: Final = 20  # each has a dozen fields
+_VARIANTS_SHOWN: Final = 15  # each has a dozen fields, and the page stays under 100 KB
 _SKUS_ASKED: Final = 5  # in one address. There the longest SKU has 1,200 bytes, and a request line may have 8 KB
 _UPLOAD_BYTES_MAX: Final = 4 * PICTURE_BYTES_MAX  # some ten photos from a phone
 _CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
@@ -122,8 +122,8 @@ async def show_variant(visit: Visit) -> web.Response:
 async def save(visit: Visit) -> str:
     """Save the whole form, and return the address of the part that its button belongs to.
 
-    Whatever may well be refused comes before the product is written. Then the form is shown again as it was typed,
-    except for the changes of stock that are done."""
+    The stock is changed first. If that or the product is refused, the form is shown again as it was typed, without the
+    changes of stock that are done."""
     is_new = "id" not in visit.request.match_info
     stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
     form, known = ProductForm(visit, stored), {variant.sku for variant in stored.variants}
