@@ -25,6 +25,7 @@ from bench import (
 )
 from bench.core import Options
 from bench.exits import exit_code
+from bench.large_shop import command as large_shop
 from bench.results import Report
 from bench.sale import command as sale
 from bench.workloads import Kind
@@ -74,6 +75,7 @@ def main() -> int:
     tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
     aging.add_arguments(commands.add_parser("aging", help="do requests cost more after a million deletions?"))
     pages.add_arguments(commands.add_parser("pages", help="how long two pages of a running `make run` take"))
+    large_shop.add_arguments(commands.add_parser("large-shop", help="lists and searches with many products and orders"))
     summary.add_arguments(commands.add_parser("report", help="core, http, sale and tail in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
     options, others = parser.parse_known_args()
@@ -109,6 +111,7 @@ def main() -> int:
         return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
     runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
     runs |= {"pages": pages.run, "aging": aging.run, "sale": sale.run, "redis-sizes": redis_sizes.run}
+    runs |= {"large-shop": large_shop.run}
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":

@@ -22,7 +22,7 @@ from bench.results import BenchError, percentile
 
 _P95_MS_MAX = 50.0
 _LINES = 3
-_HIDDEN = re.compile(r'<input type="hidden" name="(\w+)" value="([^"]*)">')
+HIDDEN = re.compile(r'<input type="hidden" name="(\w+)" value="([^"]*)">')
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -76,7 +76,7 @@ async def _buy(session: aiohttp.ClientSession) -> str:
 
     async def submit(path: str, **typed: str) -> str:
         # The page's own form comes last, so its hidden fields replace those of the button that signs out.
-        async with session.post(path, data=dict(_HIDDEN.findall(await read(path))) | typed) as answer:
+        async with session.post(path, data=dict(HIDDEN.findall(await read(path))) | typed) as answer:
             return answer.url.path
 
     email = f"bench-{secrets.token_hex(4)}@example.com"

@@ -41,6 +41,7 @@ NAVIGATION = {
         "docs/shop": "Your own shop",
         "docs/pages": "In the browser",
         "docs/services": "Services",
+        "docs/search": "Search and lists of products",
         "docs/prices": "Tax, shipping and coupons",
         "docs/invoices": "Invoices",
         "docs/mails": "Mails",

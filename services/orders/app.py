@@ -18,7 +18,7 @@ import kvstore
 from services.contracts.events import ORDER_TYPES
 from services.contracts.shop import KnownShop
 from services.orders.api import OrderEndpoints
-from services.orders.catalogue.api import CategoryApi, ProductApi, SkuApi
+from services.orders.catalogue.api import CategoryApi, ProductApi, SearchApi, SkuApi
 from services.orders.catalogue.api_stock import StockApi
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.limits import Limits
@@ -78,7 +78,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     `allowance`, customers may have any amount stored. Without a `users_url`, only the public keys in the store verify
     tokens. `users_secrets` returns the secrets that sign the events of the user service.
     Subscriptions may have internal addresses only in `webhook_networks`. `declined_cards` is the limit of a customer
-    in an hour, or 0 for none."""
+    in an hour, or 0 for none. `language` is that of the products' texts."""
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
@@ -90,6 +90,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     allowance: Allowance | None = None
     webhook_networks: Networks = ()
     declined_cards: int = 0
+    language: str = "en"
 
 
 def create_app(
@@ -120,7 +121,9 @@ def create_app(
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
     pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store, declines)
     delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
-    api.add(SkuApi(catalogue, ProductSearch(store)), tag="Products")
+    search = ProductSearch(store, catalogue.categories, settings.language)
+    api.add(SearchApi(search), tag="Products")
+    api.add(SkuApi(catalogue), tag="Products")
     api.add(ProductApi(store, catalogue, pictures), tag="Products")
     api.add(CategoryApi(catalogue.categories), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
@@ -147,6 +150,7 @@ def create_app(
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(beside(index.keep_reading))
+    app.cleanup_ctx.append(beside(search.run))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
     if settings.mailer is not None:

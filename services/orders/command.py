@@ -55,6 +55,10 @@ def provider_options(command: F) -> F:
     "--users-url", default=USERS_URL, show_default=True,
     help="Address of the user service, which publishes the keys that verify tokens.",
 )  # fmt: skip
+@click.option(
+    "--language", envvar="SHOP_LANGUAGE", default="en", show_default=True,
+    help="The language of the products' texts, such as de or zh. The search ignores the endings of its words.",
+)  # fmt: skip
 @provider_options
 @click.option(
     "--pay-within-minutes",
@@ -88,6 +92,7 @@ def provider_options(command: F) -> F:
 )  # fmt: skip
 def main(
     users_url: str,
+    language: str,
     providers: tuple[str, ...],
     psp_url: str,
     pay_within_minutes: float,
@@ -130,6 +135,7 @@ def main(
         mailer=mailer,
         templates=templates,
         users_url=users_url,
+        language=language,
         users_secrets=users_secrets(),
         providers=load_providers(providers, psp_url),
         pay_within_s=pay_within_minutes * 60,

@@ -274,7 +274,7 @@ REFUSALS: Final = {
     "outcome_unknown": N_("The shop did not answer in time. It may have done what you asked."),
     "internal": N_("The shop has made a mistake. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CHANGED),
-    **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable"), _AWAY),
+    **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _AWAY),
     **dict.fromkeys(("provider_unavailable", "body_timeout"), _AWAY),
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _LATER),
 }

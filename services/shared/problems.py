@@ -132,6 +132,7 @@ PROBLEMS: dict[str, Kind] = {
     "overloaded": Kind(503, "The service has too many requests at once", retryable=True),
     "shutting_down": Kind(503, "This process is shutting down", retryable=True),
     "store_unavailable": Kind(503, "The store is not available now", retryable=True),
+    "search_not_ready": Kind(503, "The search for products is not ready yet", retryable=True),
     "store_full": Kind(503, "The store is full", retryable=True),
     "contended": Kind(503, "Other requests kept changing the same record", retryable=True),
     "outcome_unknown": Kind(503, "The request may or may not have taken effect", retryable=True),

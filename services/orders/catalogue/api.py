@@ -20,6 +20,7 @@ from services.contracts.catalogue import (
     escaped,
 )
 from services.contracts.prices import STANDARD_CLASS
+from services.contracts.product_lists import ProductList
 from services.orders.catalogue.catalogue import Catalogue, no_product, refusal_of
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import (
@@ -202,16 +203,23 @@ class ProductApi:
         return body_of(ProductBody, product, categories=categories, pictures=pictures, variants=variants)
 
 
-class SkuApi:
-    def __init__(self, catalogue: Catalogue, search: ProductSearch) -> None:
-        self._catalogue = catalogue
+class SearchApi:
+    def __init__(self, search: ProductSearch) -> None:
         self._search = search
 
-    @get("/v1/products", {200: Page[SkuBody]})
+    @get("/v1/products", {200: ProductList}, problems=("search_not_ready",))
     async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
-        """List products"""
-        page = await self._search.page(query, is_staff=is_from_staff(call))
-        return json_response(encode(page.showing([await self._body(one, one.variants[0].sku) for one in page.data])))
+        """List and search products
+
+        A product comes once, for all its variants. A page may have fewer products than `limit`, or none, though more
+        follow: it reads the stock of a limited number of variants. Continue while there is a `next_cursor`.
+        """
+        return json_response(encode(await self._search.page(query, is_staff=is_from_staff(call))))
+
+
+class SkuApi:
+    def __init__(self, catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
 
     @put(
         "/v1/products/{sku}",

@@ -49,10 +49,14 @@ class Tree:
 
     def in_order(self, parent_id: int = 0) -> Iterator[int]:
         """Yield the ids below a category by name, each before those below it."""
+        for child in self.children(parent_id):
+            yield child
+            yield from self.in_order(child)
+
+    def children(self, parent_id: int) -> list[int]:
+        """Return the ids directly below a category, by name. The top ones have the parent 0."""
         children = self._children.get(parent_id, {})
-        for name in sorted(children, key=str.casefold):
-            yield children[name]
-            yield from self.in_order(children[name])
+        return [children[name] for name in sorted(children, key=str.casefold)]
 
     def find(self, names: Sequence[str], parent_id: int = 0) -> int | None:
         """Return the id of the category with this path of names, or None."""

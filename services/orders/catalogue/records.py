@@ -3,6 +3,7 @@
 | key, after `orders/` | holds |
 |---|---|
 | `product/{id}` | `Product`, with its variants |
+| `product-changed` | nothing. Each write of a product writes it, so that the search knows whether it is fresh |
 | `handle/{handle}` | the id of the product with this handle |
 | `item/{sku in small letters}/{sku}` | `Item`: all that a sale needs to know of a variant |
 | `category/{id}` | `Category` |
@@ -55,6 +56,7 @@ Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z", description="ISO 4217, t
 Price = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
 
 PRODUCTS: Final = b"orders/product/"
+PRODUCTS_CHANGED: Final = b"orders/product-changed"  # it comes just before `PRODUCTS`, so one watch has both
 HANDLES: Final = b"orders/handle/"
 ITEMS: Final = b"orders/item/"
 CATEGORIES: Final = b"orders/category/"

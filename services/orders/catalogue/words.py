@@ -1,61 +1,53 @@
 """The words by which people find products, in every script.
 
-| name | is found by |
+| text | is found by |
 |---|---|
+| "Hoodie" | `hoodies`, `hood` |
 | "Łóżko" | `lozko` |
 | "Smørrebrød" | `smorrebrod`, `smoerrebroed` |
 | "Levi's" | `levis`, `levi` |
-| "蓝色杯子" | `杯子` |
+| "T-Shirt" | `tshirt`, `t shirts`, `shirt` |
+| "蓝色陶瓷杯子" | `杯子`, `蓝色杯子` |
 | "무선 이어폰" | `무선이어폰` |
-| "Nokia 手机壳" | `nokia手机壳` |
 
 A word is a run of letters, digits and their marks. It is *folded*: capitals become small letters, accents are removed,
-and wide letters and foreign digits become the usual ones.
+and wide letters and foreign digits become the usual ones. The index has *terms*: words, their other spellings, and
+their stems, which come from the Snowball stemmer of the shop's language.
 
-Some scripts put no blanks between words, and Koreans may leave them out. In these scripts a word may begin at any
-character. So the rest of a run, from each character on, counts as a word. A name with blanks or dots is also found
-without them.
+Some scripts put no blanks between words, and Koreans may leave them out. In these scripts the terms are the pairs of
+neighbouring characters, and the last character of a run. So each character begins a term.
 """
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import lru_cache
-from typing import Final
+from itertools import groupby, pairwise
+from typing import Final, NamedTuple
 
+import Stemmer
 from anyascii import anyascii
 
-WORD_CHARS_MAX: Final = 32  # at most 128 bytes of a key; longer words hardly ever differ only after this
+WORD_CHARS_MAX: Final = 100  # the longest SKU
 
 _APOSTROPHES: Final = "'’‘ʼʻ`´′＇׳"
-_HYPHENS: Final = "·‐‑-"  # and the dot of Catalan: "col·lecció"
-_SIGNS_WITHIN: Final = re.compile(f"[{_APOSTROPHES}{_HYPHENS}]")
 _ASCII_RUN: Final = re.compile(r"[a-z0-9]+")
+_PLAIN_WORD: Final = re.compile(rf"([a-z0-9]{{1,{WORD_CHARS_MAX}}})[.,:;!?]?")
+_LETTERS: Final = re.compile(r"[^\W\d_]+")
+_IDEOGRAPH: Final = re.compile("[\u3400-\u9fff]")
 _JOINED: Final = str.maketrans("", "", _APOSTROPHES)
-_TWO_LETTERS: Final = {
-    "ä": "ae",
-    "ö": "oe",
-    "ü": "ue",
-    "ø": "oe",
-    "å": "aa",
-    "Ä": "ae",
-    "Ö": "oe",
-    "Ü": "ue",
-    "Ø": "oe",
-}
-# Other ways to type a name: "L'Oréal" as `oreal`, "T-Shirt" as `tshirt`, "Müsli" as `muesli`.
-_OTHER_SPELLINGS: Final = (
-    str.maketrans(dict.fromkeys(_APOSTROPHES, " ")),
-    str.maketrans("", "", _APOSTROPHES + _HYPHENS),
-    str.maketrans(_TWO_LETTERS),
-    # "Wi–Fi" as `wifi`, "Ål" as `aal`, "Kaffee™Gold" as `gold`, and Indian words without the
-    # dot below a letter (nukta).
-    str.maketrans("", "", _APOSTROPHES + _HYPHENS + "‒–—−"),
-    str.maketrans(_TWO_LETTERS | {"Å": "aa"}),
-    str.maketrans("™℠", "  ", "\u093c\u09bc\u0a3c\u0abc\u0b3c\u0cbc"),
+_APART: Final = str.maketrans(dict.fromkeys(_APOSTROPHES + "™℠", " "))
+# "Müsli" as `muesli`, and Indian words without the dot below a letter (nukta).
+_RESPELLED: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"}) | str.maketrans(
+    "", "", _APOSTROPHES + "\u093c\u09bc\u0a3c\u0abc\u0b3c\u0cbc"
 )
+# People type these between the words that count: "hoodies for men". A product need not have them.
+_STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "with", "的"))
+_TOKENS_CACHED: Final = 32_768  # about 10 MB: the usual words of a language, with the signs around them
+_TOKEN_CHARS_CACHED: Final = 24  # longer ones are whole Chinese sentences, which seldom come again
+_JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
 # Arabic and Persian keyboards have two forms of some letters. The last sign only makes an Arabic word look longer.
 _ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
 # Scripts without blanks between words: the Unicode names of their characters begin like this.
@@ -66,26 +58,100 @@ _WITHOUT_BLANKS: Final = (
 _CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 
-def words_of(text: str) -> tuple[str, ...]:
-    """Return the folded words of a text that somebody searches for. Each word comes once, in the order of the text."""
-    return _distinct(_runs(text.translate(_JOINED)))
+class Wanted(NamedTuple):
+    """One word of a search, or one character in a script without blanks. A product has it if it has one of the terms
+    `whole`, or a term with one of the `beginnings`."""
+
+    whole: frozenset[str]
+    beginnings: frozenset[str]
+    is_required: bool
 
 
-@lru_cache(4096)  # one page of a search may read 512 names, and some names take 50 microseconds
-def words_of_name(name: str) -> tuple[str, ...]:
-    """Return the words by which a product with this name is found."""
-    if name.isascii() and not _SIGNS_WITHIN.search(name):
-        return _distinct(_runs(name))
-    plain = unicodedata.normalize("NFC", name)
-    tables = (_JOINED, *_OTHER_SPELLINGS)
-    spellings = dict.fromkeys(plain.translate(table) for table in tables)
-    runs = [_runs(spelling) for spelling in spellings]
-    runs += [_without_blanks(each) for each in runs]
-    return _distinct(word for each in runs for run in each for word in _suffixes(run))
+class Analyser:
+    """Turns texts into terms. `language` is a tag such as `de` or `pt-BR`. If Snowball has no stemmer for it, as for
+    Chinese, the English one is used: such shops often have English words in their names."""
+
+    def __init__(self, language: str) -> None:
+        try:
+            self._stemmer = Stemmer.Stemmer(re.split("[-_]", language.lower())[0], 0)
+        except KeyError:
+            self._stemmer = Stemmer.Stemmer("en", 0)
+        self._cached = lru_cache(_TOKENS_CACHED)(self._terms_of_token)
+
+    def terms(self, text: str) -> set[str]:
+        """Return the terms of a text."""
+        tokens = set(text.lower().split())
+        long = {token for token in tokens if len(token) > _TOKEN_CHARS_CACHED}
+        return set().union(*map(self._cached, tokens - long), *map(self._terms_of_token, long))
+
+    def terms_of_name(self, name: str) -> set[str]:
+        """Return the terms of a name. A very short word is also joined with its neighbours."""
+        terms = self.terms(name)
+        for left, right in pairwise(words_of(name)):
+            if min(len(left), len(right)) <= _JOINED_CHARS_MAX and (left + right).isascii():
+                terms.update((left + right, self._stemmer.stemWord(left + right)))
+        return terms
+
+    def wanted(self, text: str, *, single_characters: bool = False) -> list[Wanted]:
+        """Return what a product must have to be found by a text that somebody has typed.
+
+        Two neighbours are also found as one word: `t shirt` finds "Tshirt". A character of a script without blanks
+        needs one of its neighbours beside it. With `single_characters`, a Chinese character is enough by itself."""
+        words = words_of(text)
+        parts = [part for word in words for run in _scripts(word) for part in (run if _is_dense(run) else [run])]
+        is_alone = {run for word in words for run in _scripts(word) if len(run) == 1}
+        stems = self._stems(text.lower().translate(_JOINED))
+        has_others = not _STOP_WORDS.issuperset(parts)
+        wanted = []
+        for at, part in enumerate(parts):
+            pairs = {"".join(pair) for pair in pairwise(parts[max(at - 1, 0) : at + 2])}
+            beginnings: set[str] = set()
+            if not _is_dense(part):
+                whole = {part, *stems.get(part, ()), *pairs, *map(self._stemmer.stemWord, (part, *pairs))}
+                if len(part) > 1 or at == len(parts) - 1:  # the "t" of "t shirt" does not mean "tea"
+                    beginnings.add(part)
+            else:
+                whole = pairs
+                if part in is_alone or (single_characters and _IDEOGRAPH.match(part)):
+                    beginnings.add(part)
+            wanted.append(Wanted(frozenset(whole), frozenset(beginnings), not (has_others and part in _STOP_WORDS)))
+        return list(dict.fromkeys(wanted))
+
+    def _terms_of_token(self, token: str) -> tuple[str, ...]:
+        """Return the terms of a text in small letters that has no blanks."""
+        if plain := _PLAIN_WORD.fullmatch(token):  # most tokens need nothing else
+            return plain[1], self._stemmer.stemWord(plain[1])
+        token = unicodedata.normalize("NFC", token)
+        words: set[str] = set()
+        for spelling in {token.translate(table) for table in (_JOINED, _APART, _RESPELLED)}:
+            parts = _runs(spelling)
+            words.update(parts, map("".join, pairwise(parts)), ["".join(parts)])
+        terms = {stem for stems in self._stems(token).values() for stem in stems}
+        for run in {run for word in words for run in _scripts(word)}:
+            if _is_dense(run):
+                terms.update(run[at : at + 2] for at in range(len(run)))
+            else:
+                terms.update((run[:WORD_CHARS_MAX], self._stemmer.stemWord(run[:WORD_CHARS_MAX])))
+        return tuple(terms - {""})
+
+    def _stems(self, text: str) -> dict[str, list[str]]:
+        """Return the folded stem of each word that folding changes, by the folded word. A stemmer knows some endings
+        only with their accents, such as the Russian "ый"."""
+        stems = {}
+        for word in () if text.isascii() else _LETTERS.findall(text):
+            if not _is_dense(word) and (folded := code_of(word)) != word:
+                stems[folded] = _runs(self._stemmer.stemWord(word[:WORD_CHARS_MAX]))
+        return stems
 
 
-def _distinct(words: Iterable[str]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(word[:WORD_CHARS_MAX] for word in words))
+def words_of(text: str) -> list[str]:
+    """Return the folded words of a text, in their order."""
+    return _runs(text.translate(_JOINED))
+
+
+def code_of(text: str) -> str:
+    """Return a SKU or a barcode as one folded word: "TS 01/Red" is `ts01red`."""
+    return "".join(_runs(text))
 
 
 def _runs(text: str) -> list[str]:
@@ -96,25 +162,14 @@ def _runs(text: str) -> list[str]:
     return unicodedata.normalize("NFC", "".join(map(_folded, decomposed))).split()
 
 
-def _without_blanks(runs: list[str]) -> list[str]:
-    """Join two neighbouring runs if one of them is in a script in which the blank may be left out."""
-    joined: list[str] = []
-    for run in runs:
-        if joined and (_has_no_blanks(joined[-1][-1]) or _has_no_blanks(run[0])):
-            joined[-1] += run
-        else:
-            joined.append(run)
-    return joined
+def _scripts(word: str) -> Iterable[str]:
+    """Split a word where a script without blanks begins or ends: "nokia手机" has two runs."""
+    return [word] if word.isascii() else ["".join(run) for _, run in groupby(word, _has_no_blanks)]
 
 
-def _suffixes(run: str) -> Iterator[str]:
-    """Yield the run, and its rest from each character on that may begin a word."""
-    yield run
-    if run.isascii():
-        return
-    for at in range(1, len(run)):
-        if (_has_no_blanks(run[at]) or _has_no_blanks(run[at - 1])) and not _is_mark(run[at]):
-            yield run[at:]
+def _is_dense(run: str) -> bool:
+    """Return whether a run begins in a script without blanks."""
+    return not run.isascii() and _has_no_blanks(run[0])
 
 
 @lru_cache(_CHARACTERS_CACHED)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts import events
 from services.orders.catalogue.records import (
+    PRODUCTS_CHANGED,
     STOCK_MAX,
     Adjustment,
     Item,
@@ -87,7 +88,7 @@ def product_write(
         if len(value) > PRODUCT_BYTES_MAX:
             detail = f"The product has more than {PRODUCT_BYTES_MAX // 1024} KB of text"
             raise Problem("product_too_large", f"{detail}: shorten its description, or divide its variants")
-        write.operations.append(kvstore.Put(product_key(product.id), value))
+        write.operations.extend((kvstore.Put(product_key(product.id), value), kvstore.Put(PRODUCTS_CHANGED, b"")))
         _write_handle(write, old)
         skus = _write_items(write, old, removed)
         _write_pictures(write, old, files)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
+from services.pages.product_list import read_listing
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.shop.products import product_list
+from services.pages.shop.product import read_categories
 from services.pages.visit import Visit
 
 _FILTERS: Final = {
@@ -17,7 +19,10 @@ _FILTERS: Final = {
 
 
 async def show_products(visit: Visit) -> View:
-    return await product_list(visit, "staff/products.html", **_FILTERS.get(visit.parameter("show"), {}))
+    filters = _FILTERS.get(visit.parameter("show"), {})
+    listing, categories = await asyncio.gather(read_listing(visit, **filters), read_categories(visit))
+    choices = [(str(category.id), " › ".join(category.path)) for category in categories]
+    return View("staff/products.html", listing=listing, categories=choices)
 
 
 PAGES: Final = [Page("/staff/products", show_products, Who.STAFF)]

@@ -145,8 +145,9 @@ class FlashSale:
         """Sign in as staff, and archive the products of sales that were interrupted."""
         await create_staff(self._store, STAFF_EMAIL, self._staff_password, "Flash Sale", 40, Role.STAFF, replace=True)
         await self._staff.sign_in()
-        for product in await self._all("/v1/products", f"sku_prefix={SKU_PREFIX}&is_active=true"):
-            await self._archive(product["sku"])
+        for product in await self._all("/v1/products", f"q={SKU_PREFIX}&is_active=true"):
+            if product["sku"].startswith(SKU_PREFIX):
+                await self._archive(product["sku"])
 
     async def _archive(self, sku: str) -> None:
         await self._staff.ask("PUT", "/v1/products/{}", sku, body={**PRODUCT, "is_active": False})

@@ -136,8 +136,8 @@ class Customer:
         looks: list[tuple[str, tuple[object, ...], str]] = [
             ("/v1/products", (), "?limit=20"),
             ("/v1/products", (), f"?q={chance.choice(WORDS)}&limit=20"),
-            ("/v1/products", (), "?category=hot&in_stock=true"),
-            ("/v1/products", (), "?currency=EUR&max_price=2000"),
+            ("/v1/products", (), "?sort=newest&in_stock=true"),
+            ("/v1/products", (), "?currency=EUR&max_price=2000&sort=price"),
             ("/v1/products/{}", (chance.choice(self._habits.skus),), ""),
             ("/v1/products/{}/stock", (chance.choice(self._habits.skus),), ""),
         ]

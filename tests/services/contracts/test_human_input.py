@@ -1,5 +1,5 @@
-"""People write emails, names, phone numbers, addresses, currencies, SKUs and search terms in ways that
-programmers do not expect."""
+"""People write emails, names, phone numbers, addresses, currencies and SKUs in ways that programmers
+do not expect."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from services.contracts.currencies import amount_text
 from services.contracts.emails import checked_email, index_name, normalise_email
 from services.orders.catalogue.indexes import product_operations
 from services.orders.catalogue.records import Product
-from services.orders.catalogue.search import ProductSearch, ProductsQuery
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role
 from services.users.email_index import email_key
@@ -212,72 +211,6 @@ def test_amounts_are_written_with_the_minor_units_of_their_currency() -> None:
         "12.50 EUR", "1250 JPY", "1.250 KWD", "1250 minor units of OLD",
     ]  # fmt: skip
     assert amount_text(5, "EUR") == "0.05 EUR"
-
-
-# --- searching --------------------------------------------------------------------------------------------------------
-
-NAMES = (
-    "Łóżko dębowe", "Smørrebrød", "Levi's 501", "L'Oréal", "T-Shirt", "Müsli", "IŞIK lamba", "Straße", "Đồng hồ",
-    "蓝色杯子", "無線イヤホン", "カップ", "무선이어폰", "เสื้อยืดสีขาว", "हिन्दी किताब", "كِتَاب أزرق", "می‌خواهم",
-    "Ёлка большая", "ΟΔΟΣ", "ספר כחול", "ＷＩＤＥ screen", "가죽 지갑 세트", "アップル・ウォッチ", "Nokia 手机壳",
-    "ג׳ינס", "Col·lecció", "Ål", "कॉफ़ी", "Wi–Fi", "Kaffee™Gold",
-)  # fmt: skip
-
-
-@pytest.mark.parametrize(
-    ("typed", "name"),
-    [
-        ("lozko", "Łóżko dębowe"),
-        ("łóżko DEB", "Łóżko dębowe"),
-        ("smorrebrod", "Smørrebrød"),
-        ("smoerrebroed", "Smørrebrød"),
-        ("levis", "Levi's 501"),
-        ("levi’s", "Levi's 501"),
-        ("levi 501", "Levi's 501"),
-        ("loreal", "L'Oréal"),
-        ("oréal", "L'Oréal"),
-        ("tshirt", "T-Shirt"),
-        ("t-shirt", "T-Shirt"),
-        ("musli", "Müsli"),
-        ("muesli", "Müsli"),
-        ("isik", "IŞIK lamba"),
-        ("ışık", "IŞIK lamba"),
-        ("STRASSE", "Straße"),
-        ("dong ho", "Đồng hồ"),
-        ("杯子", "蓝色杯子"),
-        ("イヤホン", "無線イヤホン"),
-        ("いやほん", "無線イヤホン"),
-        ("ｶｯﾌﾟ", "カップ"),
-        ("이어폰", "무선이어폰"),
-        ("สีขาว", "เสื้อยืดสีขาว"),
-        ("हिन्दी", "हिन्दी किताब"),
-        ("हि", "हिन्दी किताब"),
-        ("كتاب", "كِتَاب أزرق"),
-        ("ازرق", "كِتَاب أزرق"),
-        ("میخواهم", "می‌خواهم"),
-        ("елка", "Ёлка большая"),
-        ("οδός", "ΟΔΟΣ"),
-        ("סֵפֶר", "ספר כחול"),
-        ("wide", "ＷＩＤＥ screen"),
-        ("가죽지갑", "가죽 지갑 세트"),
-        ("지갑 세트", "가죽 지갑 세트"),
-        ("アップルウォッチ", "アップル・ウォッチ"),
-        ("nokia手机", "Nokia 手机壳"),
-        ("ג'ינס", "ג׳ינס"),
-        ("colleccio", "Col·lecció"),
-        ("col·lecció", "Col·lecció"),
-        ("aal", "Ål"),
-        ("कॉफी", "कॉफ़ी"),
-        ("कॉफ़ी", "कॉफ़ी"),
-        ("wifi", "Wi–Fi"),
-        ("gold", "Kaffee™Gold"),
-    ],
-)
-async def test_a_search_finds_names_as_people_type_them(store: kvstore.Client, typed: str, name: str) -> None:
-    for number, each in enumerate(NAMES):
-        await store.txn(success=product_operations(Product(f"p{number}", each, 1, "EUR", 1, created_ms=1), None))
-    page = await ProductSearch(store).page(ProductsQuery(q=typed), is_staff=False)
-    assert [one.name for one in page.data] == [name]
 
 
 # --- SKUs -------------------------------------------------------------------------------------------------------------

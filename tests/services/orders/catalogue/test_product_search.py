@@ -1,217 +1,165 @@
-"""Lists of products: every filter, every index, and the limit of a page."""
+"""Lists of products: every filter, their pages, and that they follow the store."""
 
 from __future__ import annotations
 
-import random
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
+import msgspec
 import pytest
 
 import kvstore
+from services.contracts.product_lists import Sort
 from services.orders.catalogue import search
-from services.orders.catalogue.indexes import product_operations, product_words
-from services.orders.catalogue.records import Product, on_hand_key
-from services.orders.catalogue.search import EXAMINED_MAX, ProductSearch, ProductsQuery
-from services.orders.catalogue.words import words_of
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of
+from services.orders.catalogue.records import product_key
+from services.orders.catalogue.search import ProductSearch, ProductsQuery
+from services.shared.problems import Problem
 from tests.services.helpers.shop import Shop, problem
 
 
-async def fill(store: kvstore.Client, *products: Product) -> None:
-    for product in products:
-        await store.txn(success=product_operations(product, None))
+async def add(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:
+    """Write a product. Its last variant gets the stock."""
+    options = ("Size",) if variants[0].options else ()
+    given = ProductInput(name=name, variants=variants, options=options, **{"currency": "EUR", **fields})
+    await catalogue.save(given, None, None, stock={variants[-1].sku: stock} if stock else {}, reason="delivery")
 
 
-def product(sku: str, name: str = "A thing", price: int = 100, **fields: Any) -> Product:
-    return Product(sku, name, price, fields.pop("currency", "EUR"), 1, created_ms=1, **fields)
+def size(name: str, price: int, **fields: Any) -> VariantInput:
+    return VariantInput(sku=f"hoodie {name}", price=price, options=(name,), **fields)
 
 
-async def skus(store: kvstore.Client, *, is_staff: bool = False, **conditions: Any) -> list[str]:
-    """Return the SKUs of all pages, in order."""
-    searching, found, cursor = ProductSearch(store), [], None
+async def fill(store: kvstore.Client) -> dict[str, int]:
+    """Write some products. Return the ids of their categories."""
+    catalogue = Catalogue(store)
+    paths = ("Home",), ("Home", "Kitchen"), ("Home", "Garden"), ("Clothing",), ("Empty",)
+    ids = {path[-1]: await catalogue.categories.ensure(path, None) for path in paths}
+    await add(catalogue, "Cup", VariantInput(sku="c", price=500), stock=3, category_ids=(ids["Kitchen"], ids["Home"]))
+    await add(catalogue, "Spade", VariantInput(sku="s", price=1500), category_ids=(ids["Garden"],), currency="USD")
+    await add(catalogue, "Old cup", VariantInput(sku="o", price=1), category_ids=(ids["Empty"],), is_active=False)
+    await add(catalogue, "Éclair recipe", VariantInput(sku="e", price=300, is_counted=False))
+    sizes = size("XS", 10, is_active=False), size("S", 4000, former_price=5000), size("L", 4500)
+    await add(catalogue, "Hoodie", *sizes, stock=2, category_ids=(ids["Clothing"],))
+    return ids
+
+
+@asynccontextmanager
+async def running(store: kvstore.Client) -> AsyncIterator[ProductSearch]:
+    searching = ProductSearch(store, Catalogue(store).categories, "en")
+    task = asyncio.create_task(searching.run())
+    try:
+        yield searching
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def initials(searching: ProductSearch, *, is_staff: bool = False, **conditions: Any) -> str:
+    """Return the first letters of the products on all pages."""
+    found, cursor = "", None
     while True:
-        query = ProductsQuery(**{"limit": 3, **conditions}, starting_after=cursor)
-        page = await searching.page(query, is_staff=is_staff)
-        found += [one.sku for one in page.data]
-        assert len(page.data) <= query.limit
-        assert page.has_more is (page.next_cursor is not None)
-        if not page.has_more:
-            return found
-        assert page.next_cursor != cursor
+        page = await searching.page(ProductsQuery(limit=2, starting_after=cursor, **conditions), is_staff=is_staff)
+        found += "".join(one.name[0] for one in page.data)
         cursor = page.next_cursor
+        if cursor is None:
+            assert page.count == (None if "in_stock" in conditions else len(found))
+            return found
 
 
-KITCHEN = (
-    product("KIT-1", "Blue Cup", 500, category="kitchen"),
-    product("KIT-2", "Red cup", 700, category="kitchen"),
-    product("KIT-3", "Cupboard for cups", 9900, category="kitchen", currency="USD"),
-    product("GAR-1", "Blue Spade", 1500, category="garden"),
-    product("GAR-2", "Spade, old", 900, category="garden", is_active=False),
-    product("x", "Café crème", 300),
-)
+@pytest.mark.parametrize("variants_read", [1, 1000])
+async def test_filters_and_orders(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, variants_read: int) -> None:
+    monkeypatch.setattr(search, "VARIANTS_READ_MAX", variants_read)
+    ids = await fill(store)
+    cases: list[tuple[dict[str, Any], str]] = [
+        ({}, "CÉHS"),
+        ({"sort": Sort.PRICE}, "ÉCSH"),
+        ({"sort": Sort.PRICE_DESCENDING}, "HSCÉ"),
+        ({"sort": Sort.NEWEST}, "HÉSC"),
+        ({"category": ids["Home"]}, "CS"),
+        ({"category": ids["Garden"]}, "S"),
+        ({"category": 1}, ""),
+        ({"q": "homes"}, "CS"),
+        ({"q": "cups"}, "C"),
+        ({"q": "cups", "category": ids["Garden"]}, ""),
+        ({"q": "cups", "is_staff": True}, "CO"),
+        ({"is_active": False}, ""),
+        ({"is_active": False, "is_staff": True}, "O"),
+        ({"currency": "EUR", "min_price": 500}, "CH"),
+        ({"max_price": 300}, "É"),  # the cheap hoodie is not for sale
+        ({"min_price": 4100, "max_price": 4400}, ""),  # between two variants
+        ({"min_price": 4500, "max_price": 4500}, "H"),
+        ({"min_price": 501, "max_price": 499}, ""),
+        ({"in_stock": True}, "CÉH"),
+        ({"in_stock": False}, "S"),
+    ]
+    async with running(store) as searching:
+        for conditions, wanted in cases:
+            assert await initials(searching, **conditions) == wanted, conditions
 
 
-@pytest.mark.parametrize(
-    ("conditions", "wanted"),
-    [
-        ({}, ["GAR-1", "KIT-1", "KIT-2", "KIT-3", "x"]),
-        ({"category": "kitchen"}, ["KIT-1", "KIT-2", "KIT-3"]),
-        ({"category": "kit"}, []),
-        ({"sku_prefix": "KIT-"}, ["KIT-1", "KIT-2", "KIT-3"]),
-        ({"sku_prefix": "kit"}, ["KIT-1", "KIT-2", "KIT-3"]),
-        ({"q": "blue"}, ["GAR-1", "KIT-1"]),
-        ({"q": "BLUE cup"}, ["KIT-1"]),
-        ({"q": "cup"}, ["KIT-1", "KIT-2", "KIT-3"]),  # KIT-3 only once, although two of its words begin with "cup"
-        ({"q": "cups"}, ["KIT-3"]),
-        ({"q": "board"}, []),
-        ({"q": "--"}, []),
-        ({"q": "cafe"}, ["x"]),
-        ({"q": "kit-2"}, ["KIT-2"]),
-        ({"q": "kit red"}, ["KIT-2"]),
-        ({"q": "b"}, ["GAR-1", "KIT-1"]),
-        ({"q": "blue", "category": "garden"}, ["GAR-1"]),
-        ({"q": "cup", "sku_prefix": "KIT-2"}, ["KIT-2"]),
-        ({"category": "kitchen", "currency": "EUR"}, ["KIT-1", "KIT-2"]),
-        ({"min_price": 500, "max_price": 700}, ["KIT-1", "KIT-2"]),
-        ({"min_price": 701, "max_price": 700}, []),
-        ({"in_stock": True}, ["KIT-1", "x"]),
-        ({"in_stock": True, "q": "cup"}, ["KIT-1"]),
-        ({"in_stock": False, "category": "kitchen"}, ["KIT-2", "KIT-3"]),
-        ({"is_active": False}, []),
-    ],
-)
-async def test_filters(store: kvstore.Client, conditions: dict[str, Any], wanted: list[str]) -> None:
-    await fill(store, *KITCHEN)
-    for sku, number in (("KIT-1", 3), ("KIT-2", 0), ("x", 1)):
-        await store.put(on_hand_key(sku), b"%d" % number)
-    assert await skus(store, **conditions) == wanted
-    assert await skus(store, limit=1, **conditions) == wanted
+async def test_a_list_shows_each_change_of_another_process_at_once(store: kvstore.Client) -> None:
+    catalogue = Catalogue(store)
+    async with running(store) as searching:
+        assert await initials(searching) == ""
+        await add(catalogue, "Cup", VariantInput(sku="c", price=500))
+        for name, old in (("Mug", "cup"), ("Bowl", "mug")):
+            stored = await catalogue.by_sku("c")
+            assert stored is not None
+            category = await catalogue.categories.ensure((f"Shelf {name}",), None)
+            given = msgspec.structs.replace(input_of(stored.product), name=name, category_ids=(category,))
+            await catalogue.save(given, stored, None)
+            assert await initials(searching, q=f"shelf {name}") == name[0]
+            assert await initials(searching, q=old) == ""
+        await store.put(product_key(1), b"damaged")
+        await add(catalogue, "Pan", VariantInput(sku="p", price=500))
+        assert await initials(searching) == "BP"
 
 
-async def test_staff_can_find_archived_products(store: kvstore.Client) -> None:
-    await fill(store, *KITCHEN)
-    assert await skus(store, is_staff=True, q="spade") == ["GAR-1", "GAR-2"]
-    assert await skus(store, is_staff=True, is_active=False) == ["GAR-2"]
-    assert await skus(store, is_staff=True, is_active=True, category="garden") == ["GAR-1"]
-
-
-@pytest.mark.parametrize("seed", range(4))
-async def test_every_query_agrees_with_a_filter_over_all_products(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, seed: int
+@pytest.mark.parametrize("error", [kvstore.Unavailable("away"), kvstore.Refused("old", code="revision_compacted")])
+async def test_the_index_catches_up_after_its_watch_has_failed(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, error: kvstore.KvError
 ) -> None:
-    """The result is compared with a simple filter over all products. Batches and pages are small,
-    so that there are many."""
-    monkeypatch.setattr(search, "_BATCH_RECORDS", 4)
-    monkeypatch.setattr(search, "EXAMINED_MAX", 10)
-    chance = random.Random(seed)
-    vocabulary = ("cup", "cups", "cupboard", "blue", "bluebell", "a", "ab", "abc", "7", "70")
-    products = [
-        product(
-            f"{chance.choice('ab')}{number:02d}",
-            " ".join(chance.choices(vocabulary, k=3)),
-            chance.randint(1, 5),
-            category=chance.choice(("", "one", "two")),
-            currency=chance.choice(("EUR", "USD")),
-            is_active=chance.random() < 0.8,
-        )
-        for number in range(40)
-    ]
-    in_stock = {one.sku for one in products if chance.random() < 0.5}
-    await fill(store, *products)
-    for sku in in_stock:
-        await store.put(on_hand_key(sku), b"1")
-    choices: dict[str, list[Any]] = {
-        "q": ["cup", "blue", "a", "ab 7", "cup cupb", "b0 cup", "a1"],
-        "category": ["one", "two"],
-        "sku_prefix": ["a", "b1"],
-        "currency": ["EUR"],
-        "min_price": [2],
-        "max_price": [4],
-        "in_stock": [True, False],
-    }
-    for _ in range(30):
-        conditions = {name: chance.choice(choices[name]) for name in chance.sample(list(choices), chance.randint(0, 4))}
+    catalogue, is_written = Catalogue(store), asyncio.Event()
+    await add(catalogue, "Cup", VariantInput(sku="c", price=500))
 
-        def matches(one: Product, conditions: dict[str, Any] = conditions) -> bool:
-            words = product_words(one)
-            return (
-                one.is_active
-                and all(any(word.startswith(each) for word in words) for each in words_of(conditions.get("q", "")))
-                and conditions.get("category") in (None, one.category)
-                and one.sku.startswith(conditions.get("sku_prefix", ""))
-                and conditions.get("currency") in (None, one.currency)
-                and conditions.get("min_price", 0) <= one.price <= conditions.get("max_price", 9)
-                and conditions.get("in_stock") in (None, one.sku in in_stock)
-            )
+    async def failing(_: ProductSearch) -> None:
+        await is_written.wait()
+        raise error
 
-        found = await skus(store, **conditions)
-        assert sorted(found) == sorted(one.sku for one in products if matches(one)), conditions
-        if "q" not in conditions or "sku_prefix" in conditions:
-            assert found == sorted(found)
-
-
-async def test_a_page_looks_at_a_bounded_number_of_products(store: kvstore.Client) -> None:
-    """Only the last of many candidates matches. So the first page is empty, but says where to continue."""
-    many = [product(f"s{number:04d}", price=1, category="c") for number in range(EXAMINED_MAX + 10)]
-    many.append(product("t", price=9, category="c"))
-    for start in range(0, len(many), 100):
-        await store.txn(success=[one for each in many[start : start + 100] for one in product_operations(each, None)])
-    choices: tuple[dict[str, Any], ...] = ({}, {"category": "c"}, {"q": "thing"})
-    for conditions in choices:
-        query = ProductsQuery(limit=5, min_price=9, **conditions)
-        first = await ProductSearch(store).page(query, is_staff=False)
-        assert (first.data, first.has_more) == ([], True)
-        query = ProductsQuery(limit=5, min_price=9, starting_after=first.next_cursor, **conditions)
-        second = await ProductSearch(store).page(query, is_staff=False)
-        assert ([one.sku for one in second.data], second.has_more) == (["t"], False)
-
-
-async def test_an_old_index_entry_does_not_show_its_product(store: kvstore.Client) -> None:
-    """A product may change after the index was read and before its record is read. The test simply
-    leaves an old index entry."""
-    await fill(store, product("cup", "Blue cup", category="kitchen"))
-    await store.put(b"orders/product-category/garden/cup", b"")
-    await store.put(b"orders/product-word/red/cup", b"")
-    await store.put(b"orders/product-word/red/gone", b"")
-    assert await skus(store, category="garden") == []
-    assert await skus(store, q="red") == []
-
-
-async def test_the_largest_products_fit_a_page(store: kvstore.Client) -> None:
-    largest = [
-        product(f"{number:064d}", "\U0001f600" * 200, description="\U0001f600" * 2000, category="c" * 64)
-        for number in range(100)
-    ]
-    await fill(store, *largest)
-    choices: tuple[dict[str, Any], ...] = ({}, {"category": "c" * 64}, {"in_stock": False})
-    for conditions in choices:
-        page = await ProductSearch(store).page(ProductsQuery(limit=100, **conditions), is_staff=False)
-        assert [one.sku for one in page.data] == [one.sku for one in largest]
-        assert page.has_more is False
+    monkeypatch.setattr(search, "_PAUSE_S", 0)
+    async with running(store) as searching:
+        with monkeypatch.context() as patch:
+            patch.setattr(ProductSearch, "_follow", failing)
+            assert await initials(searching) == "C"
+            await add(catalogue, "Pan", VariantInput(sku="p", price=500))
+            patch.setattr(search, "WAIT_S", 0.01)
+            with pytest.raises(Problem) as refused:  # and not a stale list
+                await initials(searching)
+        assert refused.value.code == "search_not_ready"
+        is_written.set()
+        assert await initials(searching) == "CP"
 
 
 async def test_lists_over_http(store: kvstore.Client) -> None:
-    await fill(store, *KITCHEN)
+    ids = await fill(store)
     async with Shop(store, with_users=False) as shop:
-        page: dict[str, str | int] = {"category": "kitchen", "limit": 2, "max_price": 9900}
-        first = await (await shop.orders.get("/v1/products", params=page)).json()
-        assert [one["sku"] for one in first["data"]] == ["KIT-1", "KIT-2"]
-        assert set(first["data"][0]) == set(await (await shop.orders.get("/v1/products/KIT-1")).json())
-        rest = {**page, "starting_after": first["next_cursor"]}
-        second = await (await shop.orders.get("/v1/products", params=rest)).json()
-        assert [one["sku"] for one in second["data"]] == ["KIT-3"]
-        assert (second["has_more"], second["next_cursor"]) == (False, None)
+        (hoodie,) = (await (await shop.orders.get("/v1/products?q=hoodies&sort=-price")).json())["data"]
+        shown = [hoodie[name] for name in ("sku", "price", "former_price", "highest_price", "variants", "available")]
+        assert shown == ["hoodie S", 4000, 5000, 4500, 2, 2]
+        menu = (await (await shop.orders.get(f"/v1/products?category={ids['Garden']}")).json())["categories"]
+        rows = [(one["name"], one["depth"], one["count"]) for one in menu]
+        assert rows == [("Clothing", 0, 1), ("Home", 0, 2), ("Garden", 1, 1), ("Kitchen", 1, 1)]
         for parameter, value in (
-            ("category", "Kitchen!"),
+            ("category", "Kitchen"),
             ("q", ""),
             ("q", "x" * 101),
-            ("sku_prefix", "-"),
-            ("currency", "eur"),
+            ("sort", "best"),
             ("min_price", "-1"),
-            ("max_price", "1.5"),
-            ("in_stock", "maybe"),
-            ("limit", "101"),
             ("starting_after", "!"),
-            ("colour", "red"),
+            ("starting_after", "kgGTAQEB"),  # a place with a number instead of a text
         ):
             answer = await shop.orders.get("/v1/products", params={parameter: value})
             found = await problem(answer, 400, "invalid_parameter")

@@ -1,0 +1,1 @@
+"""`python -m bench large-shop`: the lists and searches of a shop with many products and orders."""

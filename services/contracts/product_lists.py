@@ -1,0 +1,62 @@
+"""The answer to a search for products."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+from msgspec import Struct
+
+SEARCH_CHARS_MAX: Final = 100  # the longest SKU
+
+
+class Sort(StrEnum):
+    """The order of a list. `price` is by the lowest price of each product, and `-price` is the reverse. Without words
+    to look for, `relevance` is the same as `name`."""
+
+    RELEVANCE = "relevance"
+    NAME = "name"
+    PRICE = "price"
+    PRICE_DESCENDING = "-price"
+    NEWEST = "newest"
+
+
+class ProductSummary(Struct, frozen=True):
+    """A product in a list, once for all its variants. `sku`, `price` and `former_price` (0 if there is none) are those
+    of the cheapest variant. `variants` is their number. `available` is the sum of their pieces that can be sold, or
+    null if the stock of one is not counted. `picture` is the hash of the first picture, or empty."""
+
+    id: int
+    handle: str
+    name: str
+    currency: str
+    sku: str
+    price: int
+    former_price: int
+    highest_price: int
+    variants: int
+    available: int | None
+    picture: str
+    is_active: bool
+
+
+class CategoryCount(Struct, frozen=True):
+    """A category, and how many products the search finds in it and below it. `depth` is 0 at the top of the tree."""
+
+    id: int
+    name: str
+    depth: int
+    count: int
+
+
+class ProductList(Struct, frozen=True):
+    """One page of products. If `has_more` is true, `next_cursor` leads to the next page. `count` is the number of
+    products on all pages; it is null with `in_stock`. `categories` is a menu in the order of the tree: the top
+    categories, and those directly below the chosen category and below its ancestors. It leaves out other categories
+    in which the search finds nothing."""
+
+    data: list[ProductSummary]
+    has_more: bool
+    next_cursor: str | None
+    count: int | None
+    categories: list[CategoryCount]

@@ -1,0 +1,67 @@
+"""What the shop's list of products and that of the back office share: the search that the address asks for."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.product_lists import SEARCH_CHARS_MAX, ProductList, Sort
+from services.pages.visit import Visit
+from services.pages.wording import N_
+
+PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns
+_ROUNDS_MAX: Final = 4  # requests for one page. Only a filter on stock, or very many variants, need a second one
+_SORTS: Final = {
+    Sort.RELEVANCE: N_("Best match"),
+    Sort.NAME: N_("Name"),
+    Sort.PRICE: N_("Lowest price"),
+    Sort.PRICE_DESCENDING: N_("Highest price"),
+    Sort.NEWEST: N_("Newest"),
+}
+
+
+class Listing(Struct, frozen=True):
+    """A page of products, and what its form needs. `sorts` are the choices with their texts. The prices of the form are
+    in `currency`, which is empty if there is no product. `wrong_prices` are the fields that hold no amount."""
+
+    page: ProductList
+    sorts: list[tuple[str, str]]
+    currency: str
+    wrong_prices: list[str]
+
+
+async def read_listing(visit: Visit, **filters: str | None) -> Listing:
+    """Return the products that the address asks for. `filters` are further parameters of the search. Raises
+    `Refusal`."""
+    words, sort, currency = (
+        visit.parameter("q")[:SEARCH_CHARS_MAX],
+        visit.parameter("sort"),
+        visit.parameter("currency"),
+    )
+    currency = currency if currency in MINOR_DIGITS else ""
+    typed = {name: text for name in ("min_price", "max_price") if currency and (text := visit.parameter(name))}
+    prices = {name: visit.reader.parse_amount(text, currency) for name, text in typed.items()}
+    parameters: dict[str, str | int | None] = {
+        "q": words,
+        "sort": sort if sort in _SORTS else None,
+        "category": visit.parameter("category"),
+        "currency": currency if prices else None,
+        **prices,
+        **filters,
+    }
+    products, cursor = [], visit.parameter("starting_after")
+    for _ in range(_ROUNDS_MAX):
+        room = PRODUCTS_SHOWN - len(products)
+        page = await visit.orders.get("/v1/products", ProductList, limit=room, starting_after=cursor, **parameters)
+        products += page.data
+        if len(products) == PRODUCTS_SHOWN or page.next_cursor is None:
+            break
+        cursor = page.next_cursor
+    return Listing(
+        ProductList(products, page.has_more, page.next_cursor, page.count, page.categories),
+        [(one.value, visit.reader.text(text)) for one, text in _SORTS.items() if words or one is not Sort.RELEVANCE],
+        products[0].currency if products else currency,
+        [name for name, price in prices.items() if price is None],
+    )
