@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from functools import cache
 
 from msgspec import Struct
-from services.orders.staff.index import OrderIndex
 
 import kvstore
 from bench.large_shop import contents
@@ -22,6 +21,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput
 from services.orders.order.draft import creation
 from services.orders.order.records import Order, OrderLine, StockHeld
+from services.orders.staff.index import OrderIndex
 from services.shared.store.ids import first_id, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
