@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import kvstore
 from services.contracts.orders import LINES_MAX
-from services.orders.catalogue.catalogue import adjustment_operations
-from services.orders.catalogue.indexes import product_operations
-from services.orders.catalogue.records import Adjustment, Product
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.inputs import ProductInput, VariantInput
 
 SKUS = [f"Sku{number:061}" for number in range(LINES_MAX)]
 LONGEST_NAME = "😀" * 200
@@ -14,12 +15,14 @@ LONGEST_NAME = "😀" * 200
 
 async def stock_all(store: kvstore.Client, name: str = LONGEST_NAME, description: str = "") -> None:
     """Write the products `SKUS`, each with ten million pieces at 10,000 euros."""
-    for start in range(0, LINES_MAX, 50):
-        writes: list[kvstore.Operation] = []
-        for sku in SKUS[start : start + 50]:
-            writes += product_operations(Product(sku, name, 1_000_000, "EUR", 1, description, created_ms=1), None)
-            writes += adjustment_operations(Adjustment(1, sku, 10_000_000, "received", 0, 1))
-        await store.txn(success=writes)
+    catalogue = Catalogue(store)
+
+    async def write(sku: str) -> None:
+        variants = (VariantInput(sku=sku, price=1_000_000),)
+        given = ProductInput(name=name, currency="EUR", variants=variants, handle=sku.lower(), description=description)
+        await catalogue.save(given, None, None, stock={sku: 10_000_000}, reason="received")
+
+    await asyncio.gather(*map(write, SKUS))
 
 
 def each(quantity: int, **more: str) -> list[dict[str, object]]:

@@ -1,4 +1,4 @@
-"""The list of categories, and the stock of several products at once."""
+"""The stock of several products at once."""
 
 from __future__ import annotations
 
@@ -8,15 +8,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.catalogue import categories
-from services.orders.catalogue.api import SKUS_MAX
-from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.categories import KEPT_S, Categories
-from services.orders.catalogue.indexes import product_operations
-from services.orders.catalogue.records import Product
-from services.shared.web.paging import PageQuery
+from services.orders.catalogue.api_stock import SKUS_MAX
 from tests.services.helpers.shop import Person, Shop, problem
-from tests.services.orders.catalogue.test_catalogue import put
 
 
 @pytest.fixture
@@ -31,63 +24,12 @@ async def read(shop: Shop, path: str, person: Person | None = None) -> Any:
     return await answer.json()
 
 
-async def fill(store: kvstore.Client, category: str, *, archived: int, active: int) -> None:
-    """Write products as another process does. The archived ones come first."""
-    products = [
-        Product(f"{category}.{at:03}", "A", 1, "EUR", 1, category=category, is_active=at >= archived, created_ms=1)
-        for at in range(archived + active)
-    ]
-    await store.txn(success=[operation for one in products for operation in product_operations(one, None)])
-
-
-async def test_categories_follow_each_change_at_once(shop: Shop) -> None:
-    async def names(person: Person | None = None) -> list[str]:
-        return [one["name"] for one in (await read(shop, "/v1/categories", person))["data"]]
-
-    staff = await shop.staff()
-    assert await read(shop, "/v1/categories") == {"data": [], "has_more": False, "next_cursor": None}
-    for sku, category in (("a", "tea-pots"), ("b", "tea"), ("c", "tea"), ("d", ""), ("e", "cups")):
-        await put(shop, staff, sku, category=category)
-    assert await names() == ["cups", "tea", "tea-pots"]
-    await put(shop, staff, "b", category="tea", is_active=False)
-    await put(shop, staff, "e", category="cups", is_active=False)
-    await put(shop, staff, "a", category="pots")
-    assert await names(staff) == ["cups", "pots", "tea"]
-    assert await names() == ["pots", "tea"]
-
-
-async def test_a_change_of_another_process_shows_after_a_moment(store: kvstore.Client) -> None:
-    now_s = 0.0
-    listed = Categories(store, Catalogue(store), lambda: now_s)
-    assert (await listed.page(PageQuery(), is_staff=False)).data == []
-    await fill(store, "tea", archived=0, active=1)
-    assert (await listed.page(PageQuery(), is_staff=False)).data == []
-    now_s += KEPT_S
-    assert (await listed.page(PageQuery(), is_staff=False)).data == ["tea"]
-
-
-async def test_pages_have_each_category_once(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(categories, "_BATCH_RECORDS", 3)
-    monkeypatch.setattr(categories, "_MORE_BATCHES", 1)
-    shop = {"a": (0, 7), "b": (20, 1), "c": (0, 1), "d": (9, 0), "e": (1, 1), "f": (0, 1), "g": (0, 4), "h": (1, 0)}
-    for name, (archived, active) in shop.items():
-        await fill(store, name, archived=archived, active=active)
-    listed = Categories(store, Catalogue(store))
-    for limit in (1, 2, 5, 100):
-        for is_staff, wanted in ((False, "abcefg"), (True, "abcdefgh")):
-            pages = [await listed.page(PageQuery(limit), is_staff=is_staff)]
-            while pages[-1].has_more:
-                pages.append(await listed.page(PageQuery(limit, pages[-1].next_cursor), is_staff=is_staff))
-            assert "".join(name for page in pages for name in page.data) == wanted
-            assert all(len(page.data) <= limit for page in pages)
-            assert any(not page.data for page in pages) or limit > 1 or is_staff  # the cost of a page is bounded
-
-
 async def test_the_stock_of_several_products(shop: Shop) -> None:
     staff, customer = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 0)
-    await put(shop, staff, "old", is_active=False)
+    archived = {"name": "Old", "price": 1, "currency": "EUR", "is_active": False}
+    assert (await shop.orders.put("/v1/products/old", json=archived, headers=staff.headers)).status == 201
     assert (await shop.order(customer, {"cup": 2})).status == 201
     path = "/v1/stock?skus=pot,nothing,old,cup,pot"
     for person in (None, customer):
