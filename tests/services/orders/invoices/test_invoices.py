@@ -99,6 +99,13 @@ def test_money_beyond_the_total_does_not_stop_the_invoices() -> None:
     assert document_of(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 
 
+async def test_staff_find_an_order_by_its_invoice(paid: PaidShop) -> None:
+    _, second = await sold(paid), await sold(paid, "ch_2")
+    assert await issuing.issue_all(paid.shop.store)
+    found = await paid.get("/v1/staff-orders?q=000002", paid.staff)
+    assert [one["order"]["id"] for one in found["data"]] == [second]
+
+
 async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_provider(paid: PaidShop) -> None:
     paid.start_workers(2)
     order = await paid.placed(ship_to=ADDRESS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from services.shared.store.personal_data import SHOP, personal_data
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import problem
 from tests.services.orders.test_delivery_addresses import erased, paid_for, parcel, path_of
+from tests.services.test_between_services import restored
 
 
 async def write_orders(store: kvstore.Client, ids: range) -> None:
@@ -63,6 +65,18 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
     await store.delete(POSITION_KEY)
     monkeypatch.setattr(index, "_STEPS_MAX", 1)
     assert not (await one.snapshot()).is_complete
+
+
+async def test_a_restored_index_goes_on(store: kvstore.Client, tmp_path: Path) -> None:
+    await write_orders(store, range(1, 3))
+    assert await OrderIndex(store).catch_up()
+    await write_orders(store, range(3, 5))
+    await personal_data(store, Service.ORDERS).wrap_again()
+    await store.backup(tmp_path / "backup")
+    async with kvstore.open_embedded(await restored(tmp_path / "backup")) as again:
+        await write_orders(again, range(5, 7))
+        seen = await OrderIndex(again).snapshot()
+        assert await seen.find("smith", None, range(ID_MAX), 9, oldest_first=True) == [1, 2, 3, 4, 5, 6]
 
 
 async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -> None:
