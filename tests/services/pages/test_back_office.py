@@ -170,7 +170,8 @@ async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkey
     # Now the user service has empty pages, and more to come. They must not hide entries of the order service.
     monkeypatch.setattr(audit_api, "SCANNED_MAX", 1)
     assert await actions("action=adjust_stock") == ["adjust_stock"] * whole.count("adjust_stock")
-    assert "→ 1" in (await admin.open("/staff/audit?about=products/cup")).text("#entries")
+    cup = (await admin.open("/staff/variant?sku=cup")).url.name
+    assert "→ 1" in (await admin.open(f"/staff/audit?about=products/{cup}")).text("#entries")
     assert "adjust_stock" not in await actions("of=users")
     assert "The search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
 
