@@ -31,8 +31,6 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import now_ms
-from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_keys
 from services.shared.web import tracing
 from services.shared.web.tokens import Caller
@@ -53,7 +51,6 @@ class OrderStore:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._personal = personal_data(store, Service.ORDERS)
 
     async def read(self, order_id: int) -> FullOrder | None:
         """Return the order with its parts, all at one revision, or None if there is no such order."""
@@ -115,7 +112,7 @@ class OrderStore:
             tracing.join(found.order.trace)
             if command.check_match is not None:
                 command.check_match(found.revision, found.order.version)
-            draft = Draft(found, now_ms(), caller.user_id, await self._personal.shop_key())
+            draft = Draft(found, now_ms(), caller.user_id, await command.shop_key())
             changed = decide(draft, *arguments, **options)
             answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)
             operations = draft.operations()

@@ -4,7 +4,7 @@ A note is a record of its own. It does not change the order, and is not in its h
 the order does not tell that there is one.
 
 Staff write personal things into notes. So the text is encrypted with the shop's key, as the order's address is, and it
-is not in the audit log. After the customer's account is erased, no note can be added, and `erasure.py` deletes the
+is not in the audit log. After the customer is erased, no note can be added, and `erasure.py` deletes the
 existing ones.
 """
 
@@ -18,7 +18,7 @@ from services.contracts import events
 from services.contracts.orders import NoteBody
 from services.orders.order.order_store import no_order
 from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import Note, decode_order, note_key, notes_of, order_key
+from services.orders.order.records import Note, Order, decode_order, note_key, notes_of, order_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
@@ -44,8 +44,9 @@ class OrderNotes:
         `customer_erased`."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            customer, notes = await self._read(order_id, keys_only=True)
-            if await self._store.get(erased_key(Service.ORDERS, customer)) is not None:
+            order, notes = await self._read(order_id, keys_only=True)
+            customer = order.user_id
+            if order.forget_by_ms or await self._store.get(erased_key(Service.ORDERS, customer)) is not None:
                 raise Problem("customer_erased", "Nothing more may be noted about this customer's orders")
             if len(notes) >= NOTES_MAX:
                 raise Problem("too_many_notes", f"An order may have at most {NOTES_MAX} notes")
@@ -66,19 +67,19 @@ class OrderNotes:
     async def read(self, staff: StaffRequest, order_id: int) -> list[NoteBody]:
         """Return the notes of an order, the oldest first. If there are any, the audit log records the look. Raises
         `Problem`: `not_found`, `invalid_token`."""
-        customer, records = await self._read(order_id)
+        order, records = await self._read(order_id)
         notes = await self._personal.decode_all(Note, [record.value for record in records])
         if notes:
-            await self._audit.record_view(staff, customer)
+            await self._audit.record_view(staff, order.user_id)
         return [body_of(NoteBody, note) for note in notes]
 
-    async def _read(self, order_id: int, *, keys_only: bool = False) -> tuple[int, tuple[kvstore.Record, ...]]:
-        """Return the id of the order's customer, and the records of its notes. Raises `Problem` `not_found`."""
+    async def _read(self, order_id: int, *, keys_only: bool = False) -> tuple[Order, tuple[kvstore.Record, ...]]:
+        """Return the order, and the records of its notes. Raises `Problem` `not_found`."""
         ranges = [kvstore.Range(order_key(order_id)), _notes_range(order_id, keys_only=keys_only)]
         order, notes = await read_ranges(self._store, ranges)
         if not order:
             raise no_order()
-        return decode_order(order[0].value).user_id, notes
+        return decode_order(order[0].value), notes
 
 
 async def forget_notes(store: kvstore.Client, order_ids: Sequence[int]) -> None:

@@ -45,6 +45,7 @@ from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import encode
+from services.shared.store.sealing import DataKey
 
 KEPT_S: Final = 24 * 3600.0
 _LEASE_FILLS_S: Final = 3600.0
@@ -177,6 +178,10 @@ class IdempotentRequest:
             if answered.records:
                 return await self._repeat(answered.records[0], make_body)
         raise Problem("contended", "Other requests kept changing the same records. This one changed nothing: try again")
+
+    async def shop_key(self) -> DataKey:
+        """Return the service's own key, with which the command encrypts what its sender has typed."""
+        return await self._personal.shop_key()
 
     async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Answer:
         """Store the problem as the answer, and raise it. If another copy was answered meanwhile, return its answer."""

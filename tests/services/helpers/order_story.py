@@ -107,6 +107,9 @@ class OrderStory(Transcript):
 
     check_match = None  # the story stands for a command without `If-Match`
 
+    async def shop_key(self) -> None:
+        """Without a key, the texts stay readable in the transcript."""
+
     async def run(self, store: _Store, prepare: Prepare) -> Answer:
         attempt = await prepare(())
         for position, one in enumerate(attempt.success):

@@ -105,11 +105,12 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
 
 async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.orders.export._SCANNED", 1)
-    admin = await pages.staff(Role.ADMIN)
+    admin, paths = await pages.staff(Role.ADMIN), list[str]()
     for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
         guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
         await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
         await guest.waits_for("Paid €12.50", "#sums")
+        paths.append(guest.url.path)
         if is_cancelled:
             await guest.submit("cancel", {"reason": MARK})
             await guest.waits_for("The order is cancelled")
@@ -121,4 +122,5 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
     assert await reasons("ADA@example.com") == [MARK, None]
     await (await admin.open("/staff/customers")).submit("erase-guest", {"email": "ada@example.com"})
     assert "Orders erased: 1. Orders that are still open: 1." in admin.text()
+    assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
     assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])

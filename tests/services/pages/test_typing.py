@@ -103,17 +103,16 @@ async def test_a_form_that_is_gone_leaves_its_text_and_a_limit_leaves_a_button(p
     assert ada.page.select("main form input[value='12 Bell Yard']")
 
 
-async def test_a_large_form_with_files_survives_a_sign_out(pages: Pages) -> None:
-    await pages.staff(Role.ADMIN)
-    admin = await (await (await pages.guest()).sign_in("admin-1@example.com")).open("/staff/customers")
-    text = secrets.token_urlsafe(80_000)
-    fields = admin.fields("export-guest", {"email": text})
-    await (await other_tab(admin).open("/")).submit("sign-out")
-    await admin.request("POST", admin.url, data=fields | {"file": io.BytesIO(b"picture")})
-    held = admin.fields("continue")
-    await other_tab(admin).sign_in("admin-1@example.com")
-    await admin.request("POST", admin.url, data=held | {"file": io.BytesIO()})
-    assert admin.fields("export-guest")["email"] == text
+async def test_the_longest_description_survives_a_sign_out(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/variant?sku=cup")
+    text = secrets.token_urlsafe(70_000)
+    fields = staff.fields("save", {"description": text})
+    await (await other_tab(staff).open("/")).submit("sign-out")
+    await staff.request("POST", staff.url, data=fields | {"file": io.BytesIO(b"picture")})
+    held = staff.fields("continue")
+    await other_tab(staff).sign_in("staff-1@example.com")
+    await staff.request("POST", staff.url, data=held | {"file": io.BytesIO()})
+    assert staff.fields("save")["description"] == text
 
 
 def test_each_problem_has_a_sentence() -> None:
