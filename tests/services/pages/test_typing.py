@@ -25,7 +25,6 @@ NEVER_SHOWN = {
     *("idempotency_key_required", "invalid_idempotency_key", "invalid_webhook", "events_missing", "cursor_expired"),
     *("cursor_unknown", "too_many_subscriptions", "no_webhooks", "shutting_down", "store_unavailable"),
     "product_has_options",
-    "product_has_options",
 }
 
 
