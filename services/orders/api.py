@@ -15,6 +15,7 @@ from services.contracts.addresses import AddressInput, PostalAddress, checked_ad
 from services.contracts.carts import QuoteProblem
 from services.contracts.emails import mailbox_of
 from services.contracts.orders import (
+    LINES_BYTES_MAX,
     LINES_MAX,
     ContactBody,
     EventBody,
@@ -87,6 +88,8 @@ _OF_PLACING: Final = (
 class CancelInput(RequestBody, frozen=True):
     """Why the order is cancelled. Its pieces can be sold again, except those that staff name in `written_off`."""
 
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
     reason: Text
     written_off: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
 
@@ -101,7 +104,7 @@ class CancelLinesInput(RequestBody, frozen=True):
     """The pieces to cancel, and why. `restocked` are those of them that can be sold again; the others are written
     off."""
 
-    bytes_max: ClassVar[int] = LINES_MAX * 512  # it names each line twice, perhaps with indentation
+    bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
 
     lines: LineItems
     reason: Text

@@ -163,17 +163,28 @@ class FuzzedShop:
         """Create products in stock, a picture, carts, and orders of the customer, some in each state that
         fuzzing would seldom reach."""
         async with aiohttp.ClientSession(self.url("orders")) as session:
+            products = []
             for sku in _SKUS:
                 product = {"name": f"A {sku}", "price": 1250, "currency": "EUR"}
                 async with session.put(f"/v1/products/{sku}", json=product, headers=self.headers("staff")) as answer:
                     assert answer.status == 201, await answer.text()
+                    products.append(await answer.json())
                 await self._post(session, "staff", f"/v1/products/{sku}/stock", delta=1_000_000, reason="received")
-            path, picture = f"/v1/products/{_SKUS[0]}/picture", picture_for("A blue mug")
-            async with session.put(path, data=picture, headers=self.headers("staff")) as answer:
+            path, picture = f"/v1/catalogue/products/{products[0]['product_id']}/pictures", picture_for("A blue mug")
+            async with session.post(path, data=picture, headers=self.headers("staff")) as answer:
                 assert answer.status == 200, await answer.text()
+                hashes = [one["hash"] for one in (await answer.json())["pictures"]]
+            category = await self._post(session, "staff", "/v1/categories", name="Tea & Coffee")
             orders = [await self._order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
             carts = [(await self._post(session, "customer", "/v1/carts"))["id"] for _ in range(2)]
-        self.known["orders"] = {"id": [*orders, *carts], "sku": [*_SKUS], "attempt": [1], "number": [1]}
+        self.known["orders"] = {
+            "id": [*orders, *carts, *(one["product_id"] for one in products), category["id"]],
+            "sku": [*_SKUS],
+            "handle": [one["handle"] for one in products],
+            "hash": hashes,
+            "attempt": [1],
+            "number": [1],
+        }
 
     async def _order(self, session: aiohttp.ClientSession, state: int) -> int:
         """Bring an order into a state: placed (0), paid (1), shipped, delivered, return

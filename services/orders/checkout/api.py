@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from aiohttp import web
 from msgspec import Meta
@@ -11,7 +11,7 @@ from msgspec import Meta
 import kvstore
 from services.contracts.carts import CartBody, CartItemBody, QuoteBody
 from services.contracts.catalogue import QUANTITY_MAX
-from services.contracts.orders import LINES_MAX, LineItem, added
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.records import Sku
 from services.orders.checkout.bodies import Quotes, cart_body, cart_item
@@ -54,6 +54,8 @@ class CartLineInput(RequestBody, frozen=True):
 class CartLinesInput(RequestBody, frozen=True):
     """The lines to change. If a product is named twice, the later quantity counts. If one line is refused, nothing
     changes. With `skip_refused`, the other lines change."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     lines: Annotated[tuple[CartLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
     skip_refused: bool = False

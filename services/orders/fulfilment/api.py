@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from aiohttp import web
 from msgspec import Meta
 
-from services.contracts.orders import LINES_MAX, LineItem, ReturnBody, ShipmentBody
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, ReturnBody, ShipmentBody
 from services.orders.api import LineItems, line_items
 from services.orders.checkout.placement import LineItemInput
 from services.orders.fulfilment import fulfilment_rules
@@ -38,11 +38,15 @@ class ShipmentInput(TrackingInput, frozen=True):
     """The pieces in a parcel, its carrier, and the carrier's tracking number. Without `lines`, the parcel has all
     pieces that are still to be shipped."""
 
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
     lines: LineItems | None = None
 
 
 class ReturnInput(RequestBody, frozen=True):
     """The pieces that the customer wants to return, and why."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     lines: LineItems
     reason: Text
@@ -51,12 +55,16 @@ class ReturnInput(RequestBody, frozen=True):
 class LossInput(RequestBody, frozen=True):
     """A loss. `lines` are the missing pieces. Without `lines`, the whole shipment is lost."""
 
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
     reason: Text
     lines: LineItems | None = None
 
 
 class TakeBackInput(RequestBody, frozen=True):
     """A shipment that came back. `restocked` are the pieces that can be sold again; the others are scrapped."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     reason: Text
     restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
@@ -74,7 +82,7 @@ class ReceiptInput(RequestBody, frozen=True):
     scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the pieces is
     refunded, less earlier refunds for them."""
 
-    bytes_max: ClassVar[int] = LINES_MAX * 512  # it names each line twice, perhaps with indentation
+    bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
 
     note: Text
     received: LineItems | None = None

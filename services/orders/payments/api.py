@@ -20,6 +20,7 @@ import kvstore
 from services.contracts import credit
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import (
+    LINES_BYTES_MAX,
     LINES_MAX,
     CaptureMode,
     PaymentBody,
@@ -140,6 +141,8 @@ class RefundInput(RequestBody, frozen=True):
     them, all money goes back that was not refunded yet. Amounts are in minor units, with tax.
 
     With `to_credit` the customer gets store credit, however the order was paid."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     schema_adds: ClassVar[dict[str, Any]] = {
         "anyOf": [

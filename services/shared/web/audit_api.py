@@ -75,9 +75,9 @@ class AuditQuery(PageQuery, frozen=True):
             Meta(
                 max_length=200,
                 pattern=r"\A[a-z-]+(/[0-9A-Za-z._-]+)+\Z",
-                description="The work of staff about one thing: `products/cup`, `orders/12`, the customer `users/17`. "
+                description="The work of staff about one thing: `products/5`, `orders/12`, the customer `users/17`. "
                 "`staff/7` finds the work of one member of staff.",
-                examples=["products/cup"],
+                examples=["products/5"],
             ),
         ]
         | None

@@ -17,7 +17,7 @@ from services.shared.problems import FieldError, Problem
 from services.shared.strict_json import decode_strictly
 from services.shared.web.in_flight import has_whole_body, read_body
 
-BODY_BYTES_MAX = 64 * 1024  # unless a body has its own `bytes_max`. The most lines with the longest SKUs have 24 KB
+BODY_BYTES_MAX = 64 * 1024  # unless a body has its own `bytes_max`
 _MESSAGE_CHARS_MAX = 300  # a message may quote a field name from the body, and that may be very long
 
 # Text must not contain control characters, line breaks, or marks that reverse the direction of writing. At least one

@@ -12,10 +12,10 @@ Two things are allowed:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-import kvstore
-from services.orders.catalogue.records import decode_product
+from services.orders.catalogue.records import decode_product, product_key
 from services.shared.store.audit_log import KEPT_S, decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -64,7 +64,8 @@ class Trail:
 async def check_recorded_changes(orders: View, users: View) -> int:
     """Check all changes that the audit logs have. `users` must not be older than `orders`. Returns how many changes
     there are."""
-    prices: defaultdict[str, Trail] = defaultdict(Trail)
+    prices: defaultdict[int, defaultdict[str, Trail]] = defaultdict(lambda: defaultdict(Trail))  # by product and SKU
+    unrecorded: Counter[int] = Counter()
     roles: defaultdict[str, Trail] = defaultdict(Trail)
     staff: dict[int, bytes] = {}  # all who did the work of staff, each with one entry
     oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
@@ -73,12 +74,16 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             continue
         if entry.at_ms >= oldest_ms:
             staff[entry.actor] = record.key
-        name = entry.target.replace("products/", "orders/product/")
-        if entry.before.get("changed_by") == 0:
-            prices[name].unrecorded += 1
-        if "price" in entry.after:
-            prices[name].add(entry.before.get("price"), entry.after["price"], is_old=entry.at_ms < oldest_ms)
-            count += 1
+        kind, _, name = entry.target.partition("/")
+        if kind != "products" or not name.isdecimal():
+            continue
+        unrecorded[int(name)] += entry.before.get("changed_by") == 0
+        for sku, after in entry.after.get("variants", {}).items():
+            if after is None or "price" in after:  # a variant that the product does not have has the price None
+                before = entry.before.get("variants", {}).get(sku)
+                was, now_is = ((fields or {}).get("price") for fields in (before, after))
+                prices[int(name)][sku].add(was, now_is, is_old=entry.at_ms < oldest_ms)
+                count += 1
     async for record in users.scan(entries_of(Service.USERS)):
         # Nearly all entries are about something else. So do not decode them.
         if b'"role' not in record.value or (entry := users.decode(decode_entry, record)) is None:
@@ -91,8 +96,8 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             continue
         roles[f"users/user/{entry.subject}"].add(*change, is_old=entry.at_ms < oldest_ms)
         count += 1
-    await _compare(orders, PRICE, prices)
-    await _compare(users, ROLE, roles)
+    await _compare_prices(orders, prices, unrecorded)
+    await _compare_roles(users, roles)
     async for record in users.scan(USERS):
         if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
             continue
@@ -103,18 +108,24 @@ async def check_recorded_changes(orders: View, users: View) -> int:
     return count
 
 
-async def _compare(view: View, code: str, trails: dict[str, Trail]) -> None:
-    """Compare the trails with the present values. Their names are the keys of the records."""
+async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, Trail]], unrecorded: Counter[int]) -> None:
+    """Compare the trails with the present prices. `unrecorded` counts the operator's writes of each product."""
+    for ids in batches(list(trails), READS_AT_ONCE):
+        for record in filter(None, await view.get([product_key(one) for one in ids])):
+            if (product := view.decode(decode_product, record)) is None:
+                continue
+            prices = {variant.sku: variant.price for variant in product.variants}
+            for sku, trail in trails[product.id].items():
+                trail.unrecorded = unrecorded[product.id]
+                if not trail.leads_to(Present(prices.get(sku), product.changed_by > 0)):
+                    found = f"{prices.get(sku)} for {sku} without one"
+                    view.findings.add(PRICE, record.key, "an entry for each change", found)
+
+
+async def _compare_roles(view: View, trails: Mapping[str, Trail]) -> None:
+    """Compare the trails with the present roles. Their names are the keys of the accounts, which may be erased."""
     for names in batches(list(trails), READS_AT_ONCE):
-        for name, record in zip(names, await view.get([name.encode() for name in names]), strict=True):
-            present = _present(view, record) if record is not None else None  # the account may be erased
-            if present is not None and not trails[name].leads_to(present):
-                view.findings.add(code, name.encode(), "an entry for each change", f"{present.value} without one")
-
-
-def _present(view: View, record: kvstore.Record) -> Present | None:
-    if record.key.startswith(b"users/user/"):
-        user = view.decode(outline_user, record)
-        return Present(user.role.value, True) if user is not None else None
-    product = view.decode(decode_product, record)
-    return Present(product.price, product.changed_by > 0) if product is not None else None
+        for record in filter(None, await view.get([name.encode() for name in names])):
+            user = view.decode(outline_user, record)
+            if user is not None and not trails[record.key.decode()].leads_to(Present(user.role.value, True)):
+                view.findings.add(ROLE, record.key, "an entry for each change", f"{user.role.value} without one")

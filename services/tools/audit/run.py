@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from services.orders.catalogue.records import CATEGORIES, HANDLES, ITEMS, PICTURES, PRODUCTS, STOCK
 from services.orders.invoices.records import DOCUMENTS, SUMMARIES, WAITING
 from services.orders.order.movements import MOVEMENTS
 from services.orders.order.records import ADDRESSES, NOTES
@@ -25,6 +26,7 @@ from services.tools.audit import answers, missing_jobs, order_indexes, orders, s
 from services.tools.audit.audit_logs import check_log
 from services.tools.audit.between_services import acknowledged, check_between
 from services.tools.audit.books import BooksPass
+from services.tools.audit.catalogue import check_catalogue
 from services.tools.audit.clear_records import check_encrypted
 from services.tools.audit.credit import CreditBooks, check_ledger
 from services.tools.audit.findings import CODES, Findings, Violation
@@ -41,7 +43,8 @@ RUNS_MAX: Final = 3
 _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
-    stock.STOCK, stock.PRODUCTS, answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
+    STOCK, PRODUCTS, ITEMS, HANDLES, PICTURES, CATEGORIES,
+    answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
     entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, MOVEMENTS,
 )  # fmt: skip
 
@@ -125,7 +128,8 @@ async def _run(
     await over_orders.run()
     checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
     checked["notes"] = await check_notes(view, jobs)
-    checked["products"] = await stock.check_stock(view, over_orders.promised)
+    checked["products"], skus = await check_catalogue(view)
+    await stock.check_stock(view, over_orders.promised, skus)
     checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
     await check_shop(view)
     await over_orders.unpaid_cash.check(view)

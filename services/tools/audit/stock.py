@@ -12,14 +12,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.orders.catalogue.records import decode_adjustment, decode_product
+from services.orders.catalogue.records import STOCK, decode_adjustment, item_key, on_hand_key, sku_in
 from services.tools.audit.findings import Checks, Difference, declare
 from services.tools.audit.goods import summed
 from services.tools.audit.order_case import Case
 from services.tools.audit.view import RECORD_KEY, View
 
-STOCK: Final = b"orders/stock/"
-PRODUCTS: Final = b"orders/product/"
 PRODUCT_CHECKS: Final = Checks["ProductStock"]()
 STOCK_KEY: Final = declare(
     "stock_key", "The stock of a product has three numbers and its adjustments, and no other records."
@@ -36,8 +34,12 @@ class Promised:
         self.restocked: Counter[str] = Counter()
 
     def add(self, case: Case) -> None:
-        """Add the goods of one order."""
+        """Add the goods of one order. A line whose stock was not counted when it was ordered changes no number."""
+        uncounted = {line.sku for line in case.order.lines if not line.is_counted}
         for line in case.order.lines:
+            self.shipped[line.sku] += 0  # it needs an item in any case
+            if not line.is_counted:
+                continue
             held = line.quantity - line.cancelled - line.shipped - line.unheld
             self.shipped[line.sku] += line.written_off
             if case.order.stock == "reserved":
@@ -45,9 +47,12 @@ class Promised:
             elif case.order.stock == "allocated":
                 self.allocated[line.sku] += held
         # Not `+=`: that looks at all products.
-        self.shipped.update(summed(one.lines for one in case.shipments))
-        self.restocked.update(summed(one.restocked for one in case.shipments))
-        self.restocked.update(summed(one.restocked for one in case.returns))
+        for total, goods in (
+            (self.shipped, summed(one.lines for one in case.shipments)),
+            (self.restocked, summed(one.restocked for one in case.shipments)),
+            (self.restocked, summed(one.restocked for one in case.returns)),
+        ):
+            total.update({sku: pieces for sku, pieces in goods.items() if sku not in uncounted})
 
     @property
     def skus(self) -> set[str]:
@@ -70,7 +75,7 @@ class ProductStock(Struct):
     restocked: int = 0
 
     def key(self, what: str) -> bytes:
-        return f"orders/stock/{self.sku}/{what}".encode()
+        return on_hand_key(self.sku).removesuffix(b"on_hand") + what.encode()
 
 
 @PRODUCT_CHECKS("stock_balance")
@@ -107,14 +112,14 @@ def stock_negative(stock: ProductStock) -> Iterator[Difference]:
 
 @PRODUCT_CHECKS("stock_product")
 def stock_product(stock: ProductStock) -> Iterator[Difference]:
-    """There is a product for all stock and for all ordered goods."""
+    """There is an item for all stock and for all ordered goods."""
     if not stock.has_record:
-        yield Difference(f"orders/product/{stock.sku}".encode(), "a product", "none")
+        yield Difference(item_key(stock.sku), "an item", "none")
 
 
-async def check_stock(view: View, promised: Promised) -> int:
-    """Check the stock of all products. Returns how many products there are."""
-    stocks: dict[str, ProductStock] = {}
+async def check_stock(view: View, promised: Promised, skus: set[str]) -> None:
+    """Check the stock of all products. `skus` are those that have an item."""
+    stocks = {sku: ProductStock(sku, has_record=True) for sku in skus}
 
     def of(sku: str) -> ProductStock:
         found = stocks.get(sku)
@@ -122,15 +127,9 @@ async def check_stock(view: View, promised: Promised) -> int:
             found = stocks[sku] = ProductStock(sku)
         return found
 
-    async for record in view.scan(PRODUCTS):
-        product = view.decode(decode_product, record)
-        if product is not None:
-            if record.key != f"orders/product/{product.sku}".encode():
-                view.findings.add(RECORD_KEY, record.key, f"orders/product/{product.sku}", record.key.decode())
-            of(product.sku).has_record = True
-    products = len(stocks)
     async for record in view.scan(STOCK):
-        sku, _, what = record.key[len(STOCK) :].decode(errors="replace").partition("/")
+        name, _, rest = record.key[len(STOCK) :].partition(b"/")
+        sku, what = sku_in(name), rest.decode(errors="replace")
         if what in ("on_hand", "reserved", "allocated"):
             setattr(of(sku), what, view.number(record))
         elif what.startswith("adjustment/"):
@@ -147,4 +146,3 @@ async def check_stock(view: View, promised: Promised) -> int:
         stock.shipped, stock.restocked = promised.shipped[sku], promised.restocked[sku]
     for stock in stocks.values():
         PRODUCT_CHECKS.run(stock, view.findings)
-    return products

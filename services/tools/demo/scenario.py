@@ -374,8 +374,9 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
     """Give the demo's product its picture. Raises `DemoFailed`."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
     try:
-        url = f"{orders_url}/v1/products/{SKU}/picture"
-        async with session.put(url, data=picture_for("A cup"), headers=headers, raise_for_status=True):
+        async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as answer:
+            url = f"{orders_url}/v1/catalogue/products/{(await answer.json())['product_id']}/pictures"
+        async with session.post(url, data=picture_for("A cup"), headers=headers, raise_for_status=True):
             pass
     except aiohttp.ClientError as error:
         raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None

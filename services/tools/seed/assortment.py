@@ -10,30 +10,40 @@ from msgspec import Struct
 
 
 class Thing(NamedTuple):
-    """A kind of product. `low` and `high` are its lowest and highest price in euros."""
+    """A kind of product. `low` and `high` are its lowest and highest price in euros. `praise` is a sentence
+    about it, without a full stop. `options` are keys of `OPTIONS`."""
 
     noun: str
     low: int
     high: int
+    praise: str
+    options: tuple[str, ...] = ()
+
+
+class Option(Struct, frozen=True, forbid_unknown_fields=True):
+    """An option of products. Each further value makes the price higher by `step_percent`."""
+
+    name: str
+    values: tuple[str, ...]
+    step_percent: int = 0
 
 
 class Category(Struct, frozen=True, forbid_unknown_fields=True):
-    """A category of products. Their skus begin with `code`. `praise` has sentences for descriptions, without full
-    stops."""
+    """A category of products. `path` has the names from the top down to it. The SKUs begin with `code`."""
 
-    slug: str
+    path: tuple[str, ...]
     code: str
     makers: tuple[str, ...]
-    adjectives: tuple[str, ...]
-    variants: tuple[str, ...]
-    praise: tuple[str, ...]
     things: tuple[Thing, ...]
 
 
 class _Assortment(Struct, frozen=True, forbid_unknown_fields=True):
+    series: tuple[str, ...]
+    options: dict[str, Option]
     categories: tuple[Category, ...]
 
 
-CATEGORIES: Final = msgspec.toml.decode(
-    Path(__file__).with_name("assortment.toml").read_bytes(), type=_Assortment
-).categories
+_ALL: Final = msgspec.toml.decode(Path(__file__).with_name("assortment.toml").read_bytes(), type=_Assortment)
+SERIES: Final = _ALL.series
+OPTIONS: Final = _ALL.options
+CATEGORIES: Final = _ALL.categories

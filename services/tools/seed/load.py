@@ -1,6 +1,6 @@
 """Writes the products and customers of a seed to the store. Each transaction writes many of them.
 
-The services' own functions make the records (`product_operations`, `adjustment_operations`, `account_puts`). So they
+The services' own functions make the records (`product_write`, `account_puts`). So they
 also have index entries, and entries in the audit log.
 
 Existing products and accounts stay as they are. A product is written together with its stock, and an account together
@@ -20,17 +20,16 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from msgspec import Struct, convert
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts import events
 from services.contracts.addresses import checked_address
-from services.orders.catalogue.api import product_of
-from services.orders.catalogue.catalogue import adjustment_operations
-from services.orders.catalogue.indexes import product_operations
-from services.orders.catalogue.pictures import file_operations, showing_operations
-from services.orders.catalogue.records import Adjustment, picture_hash_key, product_key
+from services.orders.catalogue.categories import Categories
+from services.orders.catalogue.inputs import PictureInput, input_of, product_of
+from services.orders.catalogue.records import Adjustment, decode_item, decode_product, item_key, product_key
 from services.orders.catalogue.resizing import Picture, picture_of
+from services.orders.catalogue.writes import ProductWrite, StoredProduct, product_write
 from services.orders.invoices.api import InvoicingInput, checked_invoicing
 from services.orders.invoices.records import SETTINGS_KEY
 from services.orders.prices.api import CouponInput, PriceTablesInput, checked_coupon, checked_tables
@@ -40,7 +39,7 @@ from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, read_keys
+from services.shared.store.records import encode, read_keys, read_values
 from services.shared.web.tokens import Role
 from services.tools.seed import prices
 from services.tools.seed.assortment import CATEGORIES
@@ -55,9 +54,9 @@ from services.users.passwords import Passwords, check_length
 from services.users.public_events import of_address
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
-# A product takes some 20 operations and compares, and an account with three addresses takes 18. A transaction may have
-# 1,024.
-_BATCH: Final = 30
+# A product with nine variants takes at most 70 operations and compares, and an account with three addresses takes 18. A
+# transaction may have 1,024.
+_BATCH: Final = 14
 _AT_ONCE: Final = 4  # batches at a time, so that the store is never idle while the next one is prepared
 _ATTEMPTS_MAX: Final = 8  # an attempt fails only if somebody else writes one of the same records meanwhile
 
@@ -75,17 +74,18 @@ class Loading(Struct):
 
 async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
     """Write the first `count` products of a seed, if they do not exist. Raises `Problem`, `KvError`."""
-    loading, ids = Loading(), Ids()
+    loading, ids, categories = Loading(), Ids(), Categories(store)
+    category_ids = {one.path: await categories.ensure(one.path, None) for one in CATEGORIES[:count]}
+
+    def write_of(each: SeedProduct) -> ProductWrite:
+        now, given = now_ms(), replace(each.product, category_ids=(category_ids[each.category],))
+        adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in each.stock]
+        return product_write(product_of(given, None, ids.next(), now, NOBODY), None, adjustments=adjustments)
 
     async def write(batch: list[SeedProduct]) -> int:
-        present = await read_keys(store, [product_key(each.sku) for each in batch])
+        present = await read_keys(store, [item_key(each.sku) for each in batch])
         missing = [each for each, record in zip(batch, present, strict=True) if record is None]
-        operations = [operation for each in missing for operation in _product_operations(each, ids)]
-        if missing:
-            result = await store.txn([kvstore.absent(product_key(each.sku)) for each in missing], operations)
-            if not result.succeeded:
-                return -1
-        return len(missing)
+        return await _commit(store, [write_of(each) for each in missing])
 
     await _load((product(seed, number) for number in range(1, count + 1)), write, loading, loaded)
     return loading
@@ -104,7 +104,7 @@ async def load_prices(store: kvstore.Client) -> None:
 
 
 async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
-    """Give a picture to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
+    """Give pictures to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
     `KvError`."""
     loading = Loading()
     drawn: dict[Motif, asyncio.Task[Picture]] = {}  # some 700, of 10 KB each
@@ -114,33 +114,37 @@ async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Lo
             drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: picture_of(draw(motif))))
         return await drawn[motif]
 
-    async def write(batch: list[tuple[Motif, str]]) -> int:
-        found = await read_keys(store, [key(sku) for _, sku in batch for key in (product_key, picture_hash_key)])
-        compares: list[kvstore.Compare] = []
-        operations: list[kvstore.Operation] = []
-        used: dict[str, Picture] = {}
-        for (motif, sku), record, named in zip(batch, found[::2], found[1::2], strict=True):
-            if record is not None and named is None:
-                made = await picture(motif)
-                used[made.hash] = made
-                compares.append(kvstore.unchanged(record.key, record.mod_revision))
-                operations += showing_operations(sku, record, "", made.hash)
-        operations += [operation for made in used.values() for operation in file_operations(made)]
-        if compares and not (await store.txn(compares, operations)).succeeded:
-            return -1
-        return len(compares)
+    async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
+        files = {sku: await picture(motif) for sku, motif in motifs.items()}
+        given, hashes = input_of(before.product), dict.fromkeys(one.hash for one in files.values())
+        variants = tuple(
+            replace(one, picture=files[one.sku].hash) if one.sku in files else one for one in given.variants
+        )
+        given = replace(given, pictures=tuple(map(PictureInput, hashes)), variants=variants)
+        return product_write(product_of(given, before.product, 0, now_ms(), NOBODY), before, files=[*files.values()])
 
-    # Products with the same picture come together. Otherwise each batch would send 30 pictures to the store.
-    await _load(iter(sorted(wanted_picture(seed, number) for number in range(1, count + 1))), write, loading, loaded)
+    async def write(batch: list[dict[str, Motif]]) -> int:
+        by_sku = {next(iter(motifs)): motifs for motifs in batch}
+        items = await read_values(store, map(item_key, by_sku), decode_item)
+        wanted = {item.product_id: by_sku[item.sku] for item in items}
+        records = filter(None, await read_keys(store, map(product_key, wanted)))
+        found = [StoredProduct(decode_product(record.value), record.mod_revision) for record in records]
+        return await _commit(
+            store, [await write_of(one, wanted[one.product.id]) for one in found if not one.product.pictures]
+        )
+
+    # Products with the same pictures come together. Otherwise each batch would send many more files to the store.
+    motifs = (wanted_pictures(seed, number) for number in range(1, count + 1))
+    await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
     return loading
 
 
-def wanted_picture(seed: int, number: int) -> tuple[Motif, str]:
-    """Return the motif and the SKU of a product. If their names say no colour, the first four products of a
-    category have four colours, and the others take turns with two. So neighbours differ, and there are few pictures to
-    draw."""
-    each, (turn, which) = product(seed, number), divmod(number - 1, len(CATEGORIES))
-    return motif_of(each.product.name, which + 2 * (turn if turn < 4 else turn % 2)), each.sku
+def wanted_pictures(seed: int, number: int) -> dict[str, Motif]:
+    """Return the motif of each variant of a product, by SKU. If their options say no colour, the products of a category
+    take turns with three colours. So neighbours differ, and there are few pictures to draw."""
+    given, (turn, which) = product(seed, number).product, divmod(number - 1, len(CATEGORIES))
+    noun = given.name.partition(f" {given.tags[0]} ")[2]  # a maker or a series may be called like a colour
+    return {one.sku: motif_of(", ".join((noun, *one.options)), which + 2 * (turn % 3)) for one in given.variants}
 
 
 async def load_users(store: kvstore.Client, seed: int, count: int, password: str, loaded: Loaded) -> Loading:
@@ -193,13 +197,15 @@ async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
         return not account.is_blocked and await passwords.verify(account.password_hash, password)
 
 
-def _product_operations(each: SeedProduct, ids: Ids) -> list[kvstore.Operation]:
-    now = now_ms()
-    operations = product_operations(product_of(each.sku, each.product, now), None)
-    if each.stock:
-        adjustments = [Adjustment(ids.next(), each.sku, delta, reason, NOBODY, now) for delta, reason in each.stock]
-        operations += adjustment_operations(*adjustments)
-    return operations
+async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
+    """Carry out the writes in one transaction. Return their number, or -1 if somebody else was faster."""
+    operations = [one for write in writes for one in write.operations]
+    # A transaction may write a key only once, and products share the files of pictures.
+    puts = {one.key: one for one in operations if isinstance(one, kvstore.Put)}
+    operations = [*puts.values(), *(one for one in operations if not isinstance(one, kvstore.Put))]
+    if writes and not (await store.txn([one for write in writes for one in write.compare], operations)).succeeded:
+        return -1
+    return len(writes)
 
 
 async def _load(

@@ -4,6 +4,8 @@ load."""
 from __future__ import annotations
 
 import functools
+import html
+import itertools
 import math
 import random
 from typing import Any, Final
@@ -12,28 +14,34 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.prices import STANDARD_CLASS
-from services.orders.catalogue.api import ProductInput
-from services.tools.seed.assortment import CATEGORIES, Category, Thing
+from services.orders.catalogue.inputs import ProductInput, handle_from
+from services.tools.seed.assortment import CATEGORIES, OPTIONS, SERIES, Thing
 from services.tools.seed.prices import REDUCED
 
 _CURRENCY: Final = "EUR"
 # Shares of products that are no longer sold, have no stock, had damaged pieces, or had a stock count.
 _ARCHIVED: Final = 0.02
-_AT_REDUCED_RATE: Final = ("coffee-and-tea", "plants-and-pots")
+_AT_REDUCED_RATE: Final = ("COF", "PLA")
 _SOLD_OUT: Final = 0.05
 _DAMAGED: Final = 0.15
 _COUNTED: Final = 0.2
+_ON_OFFER: Final = 0.1  # the share of products with a former price
 # Crockford's base 32, which has no characters that look alike.
 _TAG: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
 class SeedProduct(Struct, frozen=True):
-    """A product, as the API would get it. `stock` has its adjustments (delta, reason) in their order. The stock never
-    falls below 0."""
+    """A product, as the API would get it, but without its category. `category` is the path of that. `stock` has the
+    adjustments (SKU, delta, reason) in their order. The stock never falls below 0."""
 
-    sku: str
     product: ProductInput
-    stock: tuple[tuple[int, str], ...]
+    category: tuple[str, ...]
+    stock: tuple[tuple[str, int, str], ...]
+
+    @property
+    def sku(self) -> str:
+        """The SKU of the first variant."""
+        return self.product.variants[0].sku
 
 
 def tag_of(seed: int) -> str:
@@ -48,44 +56,53 @@ def product(seed: int, number: int) -> SeedProduct:
     turn, which = divmod(number - 1, len(CATEGORIES))
     category = CATEGORIES[which]
     order = _order(seed, which)
-    thing, maker, adjective, variant = _combination(category, order[turn % len(order)])
-    name = f"{maker} {adjective} {thing.noun}, {variant}"
-    fields = {
-        "name": name,
-        "price": _price(chance, thing),
-        "currency": _CURRENCY,
-        "description": _description(chance, category, thing, maker),
-        "category": category.slug,
-        "is_active": chance.random() >= _ARCHIVED,
-        "tax_class": REDUCED if category.slug in _AT_REDUCED_RATE else STANDARD_CLASS,
+    thing, maker, series = order[turn % len(order)]
+    name, sku = f"{maker} {series} {thing.noun}", f"{category.code}-{tag_of(seed)}-{number:05d}"
+    shared = {
+        "tax_class": REDUCED if category.code in _AT_REDUCED_RATE else STANDARD_CLASS,
         "weight_g": 10 * (thing.low + thing.high),
     }
+    variants = [own | shared for own in _variants(chance, thing, sku)]
+    fields = {
+        "name": name,
+        "handle": handle_from(f"{name} {tag_of(seed)} {number}"),
+        "currency": _CURRENCY,
+        "description": f"<p>{thing.praise}.</p><p>From the {series} series by {html.escape(maker)}.</p>",
+        "brand": maker,
+        "tags": [series],
+        "options": [OPTIONS[key].name for key in thing.options],
+        "variants": variants,
+        "is_active": chance.random() >= _ARCHIVED,
+    }
+    stock = tuple((one["sku"], delta, reason) for one in variants for delta, reason in _stock(chance))
     # `convert` checks the fields in the same way as the body of a request.
-    return SeedProduct(
-        f"{category.code}-{tag_of(seed)}-{number:05d}", msgspec.convert(fields, ProductInput), _stock(chance)
-    )
+    return SeedProduct(msgspec.convert(fields, ProductInput), category.path, stock)
 
 
 @functools.cache
-def _order(seed: int, which: int) -> tuple[int, ...]:
-    """Return the order in which the names of a category are used. Each of some 900 combinations comes once before any
-    comes again."""
-    order = list(range(math.prod(map(len, _parts(CATEGORIES[which])))))
-    random.Random(f"order {seed} {which}").shuffle(order)
-    return tuple(order)
+def _order(seed: int, which: int) -> tuple[tuple[Thing, str, str], ...]:
+    """Return the things of a category with maker and series, in the order in which they are used. Each of some 300
+    combinations comes once before any comes again, and so does each thing."""
+    category, chance = CATEGORIES[which], random.Random(f"order {seed} {which}")
+    brands = list(itertools.product(category.makers, SERIES))
+    things = chance.sample(category.things, len(category.things))
+    turns = [chance.sample(brands, len(brands)) for _ in things]
+    return tuple((thing, *own[at]) for at in range(len(brands)) for thing, own in zip(things, turns, strict=True))
 
 
-def _combination(category: Category, at: int) -> tuple[Thing, str, str, str]:
-    chosen = []
-    for part in _parts(category):
-        at, index = divmod(at, len(part))
-        chosen.append(part[index])
-    thing, maker, adjective, variant = chosen
-    return thing, maker, adjective, variant
-
-
-def _parts(category: Category) -> tuple[tuple[Any, ...], ...]:
-    return category.things, category.makers, category.adjectives, category.variants
+def _variants(chance: random.Random, thing: Thing, sku: str) -> list[dict[str, Any]]:
+    """Return a variant for each combination of the thing's options."""
+    options = [OPTIONS[key] for key in thing.options]
+    lowest, is_on_offer = _price(chance, thing), chance.random() < _ON_OFFER
+    variants = []
+    for places in itertools.product(*(range(len(option.values)) for option in options)):
+        chosen = list(zip(options, places, strict=True))
+        values = [option.values[place] for option, place in chosen]
+        price = lowest + 100 * round(lowest * sum(option.step_percent * place for option, place in chosen) / 10_000)
+        own_sku = "-".join([sku, *(value.replace(" ", "").upper() for value in values)])
+        former_price = price + 100 * math.ceil(price / 400) if is_on_offer else 0
+        variants.append({"sku": own_sku, "options": values, "price": price, "former_price": former_price})
+    return variants
 
 
 def _price(chance: random.Random, thing: Thing) -> int:
@@ -93,18 +110,6 @@ def _price(chance: random.Random, thing: Thing) -> int:
     low, high = math.log(thing.low), math.log(thing.high)
     euros = round(math.exp(chance.triangular(low, high, low + (high - low) / 3)))
     return euros * 100 - chance.choice((1, 5, 10, 0, 50))
-
-
-def _description(chance: random.Random, category: Category, thing: Thing, maker: str) -> str:
-    first, second = chance.sample(category.praise, 2)
-    opening = chance.choice(
-        (
-            f"{thing.noun} by {maker}, made to last.",
-            f"From {maker}, who have made this for many years.",
-            "One of the things that you will not want to give back.",
-        )
-    )
-    return f"{opening} {first}. {second}."
 
 
 def _stock(chance: random.Random) -> tuple[tuple[int, str], ...]:

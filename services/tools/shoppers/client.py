@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
+from services.contracts.catalogue import escaped
 from services.shared.problems import PROBLEMS
 from services.shared.web.answers import PROBLEM_TYPE
 from services.tools.shoppers.tally import Tally
@@ -97,7 +98,7 @@ class ServiceClient:
         """Send a request until there is an answer. `template` is the path with `{}` for each of `parts`. `allowed` are
         the codes of problems that may come. Raises `Refused`, `GaveUp`, `Broken`."""
         endpoint = f"{method} {template}"
-        path = template.format(*parts) + query
+        path = template.format(*(escaped(str(part)) for part in parts)) + query
         headers = dict(headers or {})
         if token:
             headers["Authorization"] = f"Bearer {token}"

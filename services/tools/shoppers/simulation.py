@@ -22,7 +22,7 @@ from services.tools.shoppers.accounts import Account, open_accounts
 from services.tools.shoppers.client import ServiceClient
 from services.tools.shoppers.customer import Customer, Habits
 from services.tools.shoppers.ledger import Ledger
-from services.tools.shoppers.staff import ReturnsDesk, Staff
+from services.tools.shoppers.staff import ReturnsDesk, Staff, hot_skus
 from services.tools.shoppers.tally import Tally
 
 # Longer than a customer waits, and than the last request is repeated.
@@ -71,7 +71,7 @@ class Simulation:
         self.visitors = 0
         """The number of customers who are in the shop now."""
         self._session = session
-        self.skus = tuple(f"hot-{number:02}" for number in range(1, options.hot_products + 1))
+        self.skus = hot_skus(options.hot_products)
         self._desk = ReturnsDesk()
         self._next_visit_at = 0.0
         self._ends_at = 0.0

@@ -45,6 +45,13 @@ _NO_ADDRESS: Final = "no_delivery_address"
 _SOLD_OUT: Final = "insufficient_stock"
 
 
+def hot_skus(count: int) -> tuple[str, ...]:
+    """Return the SKUs that customers buy. Of each five, the last two are the variants of one product. They have blanks
+    and signs, and differ only in their capitals."""
+    names = ("hot-{:02}", "hot-{:02}", "hot-{:02}", "hot {:02}/茶 5%", "HOT {:02}/茶 5%")
+    return tuple(names[at % 5].format(at + (at % 5 < 4)) for at in range(count))
+
+
 class ReturnsDesk:
     """The returns that customers have handed in, and that staff have not handled yet."""
 
@@ -139,6 +146,10 @@ class Staff:
         await self._account.ask("PUT", "/v1/coupons/{}", code, body=body)
 
     async def _put_product(self, sku: str, number: int) -> None:
+        if number % 5 >= 3:
+            first = number - number % 5 + 3
+            await self._put_variants(self._skus[first : first + 2], first)
+            return
         body = {
             "name": f"Hot {('kettle', 'cup', 'lamp', 'oak table')[number % 4]} {number + 1}",
             "price": self._chance.choice((499, 990, 1250, 2000, 4999)),
@@ -148,6 +159,24 @@ class Staff:
             "weight_g": 300 * (number % 4 + 1),
         }
         await self._account.ask("PUT", "/v1/products/{}", sku, body=body)
+
+    async def _put_variants(self, skus: tuple[str, ...], number: int) -> None:
+        """Write a product with variants. The stock of each is counted or not by chance, also while orders are open."""
+        variants = [
+            {"sku": sku, "options": [size], "price": self._chance.choice((990, 1250)), "is_counted": self._happens(0.5)}
+            for sku, size in zip(skus, "SM", strict=False)
+        ]
+        handle = f"hot-jumper-{number + 1}"
+        body = {"name": f"Hot jumper {number + 1}", "handle": handle, "currency": "EUR", "options": ["Size"]}
+        try:
+            known = await self._account.ask("GET", "/v1/catalogue/handles/{}", handle, allowed=("not_found",))
+        except Refused:
+            with suppress(Refused):  # another simulation was faster
+                await self._do("/v1/catalogue/products", body=body | {"variants": variants}, allowed=("handle_taken",))
+        else:
+            await self._account.ask(
+                "PUT", "/v1/catalogue/products/{}", known.body["id"], body=body | {"variants": variants}
+            )
 
     async def _adjust(self, sku: str, delta: int, reason: str) -> None:
         body = {"delta": delta, "reason": reason}

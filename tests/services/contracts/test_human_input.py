@@ -4,12 +4,12 @@ do not expect."""
 from __future__ import annotations
 
 import pytest
+from services.orders.catalogue.indexes import product_operations
 
 import kvstore
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.currencies import amount_text
 from services.contracts.emails import checked_email, index_name, normalise_email
-from services.orders.catalogue.indexes import product_operations
 from services.orders.catalogue.records import Product
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role

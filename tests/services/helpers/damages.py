@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 import kvstore
+from services.orders.catalogue.records import category_key, product_key
 from services.orders.order.records import ADDRESSES
 from services.orders.payments.provider import Charge, ChargeEntry, RefundEntry
 from services.shared.store.ids import now_ms, order_number
@@ -673,7 +674,7 @@ async def negative_stock(it: Damaged) -> str:
 
 @damage("stock_product")
 async def stock_of_no_product(it: Damaged) -> str:
-    return await it.delete("orders/product/pot")
+    return await it.delete("orders/item/pot/pot")
 
 
 @damage("stock_key")
@@ -920,7 +921,31 @@ async def a_note_under_another_number(it: Damaged) -> str:
 
 @damage("unrecorded_price")
 async def a_price_that_somebody_changed_in_secret(it: Damaged) -> str:
-    return await it.set("orders/product/cup", price=1)
+    await it.set("orders/item/cup/cup", price=1)
+    key = product_key((await it.read("orders/item/cup/cup"))["product_id"]).decode()
+    return await it.set(key, variants=[(await it.read(key))["variants"][0] | {"price": 1}])
+
+
+@damage("product_item")
+async def sold_for_less_than_the_page_shows(it: Damaged) -> str:
+    return await it.set("orders/item/cup/cup", price=1)
+
+
+@damage("product_handle")
+async def a_product_without_its_handle(it: Damaged) -> str:
+    return await it.delete("orders/handle/a-cup")
+
+
+@damage("product_picture")
+async def a_picture_of_no_product(it: Damaged) -> str:
+    await it.put("orders/picture/0123456789abcdef/small", b"")
+    return "orders/picture/0123456789abcdef/small"
+
+
+@damage("category_tree")
+async def a_category_below_itself(it: Damaged) -> str:
+    await it.put(category_key(5).decode(), {"v": 1, "id": 5, "name": "Tea", "parent_id": 5})
+    return category_key(5).decode()
 
 
 @damage("unrecorded_role")

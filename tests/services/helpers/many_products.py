@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 
 import kvstore
+from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_CHARS_MAX
 from services.contracts.orders import LINES_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 
-SKUS = [f"Sku{number:061}" for number in range(LINES_MAX)]
-LONGEST_NAME = "😀" * 200
+SKUS = [f"Sku{number:03}".ljust(SKU_CHARS_MAX, "😀") for number in range(LINES_MAX)]
+LONGEST_NAME = "😀" * 200  # of a carrier, and the like
+LONGEST_ITEM_NAME = "😀" * ITEM_NAME_CHARS_MAX
 
 
-async def stock_all(store: kvstore.Client, name: str = LONGEST_NAME, description: str = "") -> None:
+async def stock_all(store: kvstore.Client, name: str = LONGEST_ITEM_NAME, description: str = "") -> None:
     """Write the products `SKUS`, each with ten million pieces at 10,000 euros."""
     catalogue = Catalogue(store)
 

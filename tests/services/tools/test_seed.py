@@ -13,13 +13,13 @@ import pytest
 
 import kvstore
 from services.contracts.addresses import checked_address
-from services.orders.catalogue.indexes import index_keys
-from services.orders.catalogue.records import decode_adjustment, decode_product, product_key
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.records import decode_adjustment, decode_product
 from services.orders.catalogue.resizing import picture_of_upload
 from services.shared.problems import Problem
 from services.tools.seed.assortment import CATEGORIES
 from services.tools.seed.drawings import SHAPES, draw, motif_of, picture_for
-from services.tools.seed.load import can_sign_in, load_pictures, load_products, load_users, wanted_picture
+from services.tools.seed.load import can_sign_in, load_pictures, load_products, load_users, wanted_pictures
 from services.tools.seed.outlines import polygons_of
 from services.tools.seed.people import user
 from services.tools.seed.products import product
@@ -67,17 +67,18 @@ def test_the_same_seed_makes_the_same_shop() -> None:
 def test_the_seed_makes_a_complete_catalogue() -> None:
     products = [product(1, number) for number in range(1, 5001)]
     assert len({each.sku for each in products}) == len({each.product.name for each in products}) == 5000
-    per_category = collections.Counter(each.product.category for each in products)
+    per_category = collections.Counter(each.category for each in products)
     assert len(per_category) == len(CATEGORIES) == 25
     assert set(per_category.values()) == {200}
     for each in products:
-        level = 0
-        for delta, reason in each.stock:
-            level += delta
+        levels: collections.Counter[str] = collections.Counter()
+        for sku, delta, reason in each.stock:
+            levels[sku] += delta
             assert reason
-            assert level >= 0, each
-        assert each.product.price >= 100
+            assert levels[sku] >= 0, each
+        assert all(variant.price >= 100 for variant in each.product.variants)
         assert each.product.description
+    assert {len(each.product.options) for each in products} == {0, 1, 2}
     assert any(not each.stock for each in products)
     assert any(not each.product.is_active for each in products)
 
@@ -114,8 +115,8 @@ def test_the_name_decides_the_picture() -> None:
 
 
 def test_neighbours_in_a_small_shop_look_different() -> None:
-    by_sku = sorted((sku, motif) for motif, sku in (wanted_picture(1, number) for number in range(1, 97)))
-    assert all(one != other for (_, one), (_, other) in itertools.pairwise(by_sku))
+    first = [next(iter(wanted_pictures(1, number).values())) for number in range(1, 97)]
+    assert all(one != other for one, other in itertools.pairwise(first))
 
 
 # --- loading the data -------------------------------------------------------------------------------------------------
@@ -127,24 +128,19 @@ async def test_products_are_as_the_service_would_have_written_them(store: kvstor
     assert (loading.created, loading.existing, sum(told)) == (100, 0, 100)
     await check_indexes(store)
     await check_stock(store)
-    wanted = product(1, 3)
-    record = await store.get(product_key(wanted.sku))
-    assert record is not None
-    loaded = decode_product(record.value)
+    wanted = next(each for each in (product(1, number) for number in range(1, 101)) if each.product.options)
+    loaded = await Catalogue(store).by_sku(wanted.sku)
+    assert loaded is not None
     async with Shop(store, with_users=False) as shop:
         staff = await shop.staff()
-        body = msgspec.structs.asdict(wanted.product)
-        answer = await shop.orders.put(f"/v1/products/{wanted.sku}", json=body, headers=staff.headers)
-        assert answer.status == 200  # the product existed
-        again = await store.get(product_key(wanted.sku))
-        assert again is not None
-        served = decode_product(again.value)
-        assert index_keys(served) == index_keys(loaded)
-        assert (served.name, served.price, served.category) == (loaded.name, loaded.price, loaded.category)
-        assert served.created_ms == loaded.created_ms
+        body = msgspec.to_builtins(wanted.product) | {"category_ids": loaded.product.category_ids}
+        answer = await shop.orders.put(f"/v1/catalogue/products/{loaded.product.id}", json=body, headers=staff.headers)
+        assert (await answer.json())["categories"][0]["path"] == list(wanted.category)
+        assert await Catalogue(store).by_sku(wanted.sku) == loaded  # there was nothing to change
         path = f"/v1/products/{wanted.sku}/stock/adjustments"
         listed = (await (await shop.orders.get(path, headers=staff.headers)).json())["data"]
-        assert [(one["delta"], one["reason"]) for one in listed] == list(wanted.stock)[::-1]
+        own = [one for one in wanted.stock if one[0] == wanted.sku]
+        assert [(one["sku"], one["delta"], one["reason"]) for one in listed] == own[::-1]
         assert {one["user_id"] for one in listed} == {0}
 
 
@@ -155,12 +151,10 @@ async def test_only_products_without_a_picture_get_one(store: kvstore.Client) ->
         own = await give(shop, staff, RED, product(1, 2).sku)
         loadings = await asyncio.gather(*(load_pictures(store, 1, 5, ignore) for _ in range(2)))
         assert sum(loading.created for loading in loadings) == 3
-        listed = (await (await shop.orders.get("/v1/products", headers=staff.headers)).json())["data"]
-        pictures = {one["sku"]: one["picture"] for one in listed}
-        assert pictures[product(1, 2).sku] == own
-        assert len(set(pictures.values())) == 4
-        for sku in pictures:
-            assert (await shop.orders.get(f"/v1/products/{sku}/picture/large", headers=staff.headers)).status == 200
+        products = [decode_product(one.value) async for one in store.scan(prefix=b"orders/product/")]
+        assert [one.hash for one in products[1].pictures] == [own]
+        assert len({one.pictures[0].hash for one in products}) == 4
+        await check_indexes(store)
     assert (await load_pictures(store, 1, 5, ignore)).created == 0
 
 
@@ -236,7 +230,7 @@ async def test_the_command(tmp_path: Path) -> None:
         assert (first["products_created"], first["products_existing"]) == (12, 0)
         assert (first["users_created"], first["users_existing"]) == (10, 0)
         async with cluster.client() as store:
-            assert len(await keys(store, b"orders/picture/product/")) == 12
+            assert all([decode_product(one.value).pictures async for one in store.scan(prefix=b"orders/product/")])
         assert (first["email"], first["password"]) == (user(1, 1, PASSWORD).account.email, PASSWORD)
         code, out = await command(*arguments)
         assert code == 0, out

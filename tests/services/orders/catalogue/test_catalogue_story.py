@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.catalogue import catalogue
+from services.orders.catalogue import catalogue, writes
+from services.orders.catalogue.records import HANDLES
 from services.orders.checkout import placement
 from services.shared.store import idempotency
 from services.shared.store.audit_log import decode_entry, entries_of
@@ -20,6 +21,7 @@ async def test_refusals_name_their_field_and_change_no_stock(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "STOCK_MAX", 9)
+    monkeypatch.setattr(writes, "STOCK_MAX", 9)
     monkeypatch.setattr(catalogue, "_CACHED_MAX", 3)
     monkeypatch.setattr(placement, "TOTAL_MAX", 30)
     story = Transcript()
@@ -68,7 +70,8 @@ async def test_refusals_name_their_field_and_change_no_stock(
         for sku in ("tea", "cup"):
             await send("GET", f"products/{sku}/stock")
         targets = {decode_entry(record.value).target async for record in store.scan(prefix=entries_of(Service.ORDERS))}
-        products = {f"products/{sku}" for sku in ("cup", "tea", "hat", "old")}  # not as staff have typed them
+        products = {f"products/{int(record.value)}" async for record in store.scan(prefix=HANDLES)}
+        assert len(products) == 4
         assert targets == products | {f"orders/{one['id']}" for one in placed}
 
         story.title("Other requests win every race")

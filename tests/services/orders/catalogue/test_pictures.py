@@ -18,13 +18,11 @@ from PIL.ExifTags import Base
 import kvstore
 from services.contracts.catalogue import PICTURE_BYTES_MAX
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.records import PICTURES, Product, product_key
+from services.orders.catalogue.records import PICTURES
 from services.orders.catalogue.resizing import FILE_BYTES_MAX, picture_of, picture_of_upload
 from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service
-from services.shared.store.records import encode
 from services.shared.web import uploads
 from services.tools.audit.run import audit
 from tests.services.helpers.shop import Person, Shop, problem
@@ -72,21 +70,34 @@ def png_that_claims(width: int, height: int) -> bytes:
     return file[:12] + header + struct.pack(">I", zlib.crc32(header)) + file[33:]
 
 
+async def path_of(shop: Shop, sku: str) -> str:
+    """Return the path of the product with this SKU, or one of no product."""
+    stored = await Catalogue(shop.store).by_sku(sku)
+    return f"/v1/catalogue/products/{stored.product.id if stored else 1}"
+
+
 async def upload(shop: Shop, by: Person, body: Any, sku: str = "cup", kind: str = "image/png") -> ClientResponse:
-    data = io.BytesIO(body) if isinstance(body, bytes) else body
-    return await shop.orders.put(f"/v1/products/{sku}/picture", data=data, headers={**by.headers, "Content-Type": kind})
+    data, path = io.BytesIO(body) if isinstance(body, bytes) else body, await path_of(shop, sku)
+    return await shop.orders.post(f"{path}/pictures", data=data, headers={**by.headers, "Content-Type": kind})
 
 
 async def give(shop: Shop, by: Person, colour: tuple[int, ...], sku: str = "cup") -> str:
-    answer = await upload(shop, by, saved(plain(colour)), sku)
+    file = saved(plain(colour))
+    answer = await upload(shop, by, file, sku)
     assert answer.status == 200, await answer.text()
-    return str((await answer.json())["picture"])
+    return picture_of_upload(file).hash
+
+
+async def show(shop: Shop, by: Person, hashes: list[str], sku: str = "cup", **of_variant: str) -> ClientResponse:
+    """Replace a product by one with these pictures."""
+    variants, pictures = [{"sku": sku, "price": 1250, **of_variant}], [{"hash": one} for one in hashes]
+    body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": pictures}
+    return await shop.orders.put(await path_of(shop, sku), json=body, headers=by.headers)
 
 
 async def kept(store: kvstore.Client) -> set[str]:
-    """Return the keys of all files, and of the lists of their products."""
-    keys = {one.key.removeprefix(PICTURES).decode() async for one in store.scan(prefix=PICTURES, keys_only=True)}
-    return {key for key in keys if not key.startswith("product/")}
+    """Return the hashes of the pictures that have records."""
+    return {one.key.split(b"/")[2].decode() async for one in store.scan(prefix=PICTURES, keys_only=True)}
 
 
 # --- from an upload to two files --------------------------------------------------------------------------------------
@@ -164,64 +175,40 @@ def test_bad_files_are_refused_with_a_reason() -> None:
 # --- over HTTP --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_picture_is_set_served_and_removed(shop: Shop, staff: Person) -> None:
-    without = await shop.orders.get(CUP)
-    assert "picture" not in await without.json()
-    await problem(await shop.orders.get(f"{CUP}/picture/small"), 404, "not_found")
+async def test_pictures_are_added_served_sorted_and_removed(shop: Shop, staff: Person) -> None:
+    async def first() -> str:
+        return str((await (await shop.orders.get(CUP)).json()).get("picture", ""))
 
-    red = await give(shop, staff, RED, "CUP")
-    changed = await shop.orders.get(CUP, headers={"If-None-Match": without.headers["ETag"]})
-    assert await changed.json() == {**await without.json(), "picture": red}
-    assert (await (await shop.orders.get("/v1/products")).json())["data"] == [await changed.json()]
-    small = await shop.orders.get(f"{CUP}/picture/small?v={red}")
-    assert small.content_type == "image/webp"
-    assert small.headers["Cache-Control"] == "public, max-age=31536000, immutable"
+    red, blue, again = [await give(shop, staff, colour) for colour in (RED, BLUE, RED)]
+    assert await first() == red == again
+    small = await shop.orders.get(f"/v1/pictures/{red}/small")
+    assert (small.content_type, small.headers["Cache-Control"]) == ("image/webp", "public, max-age=31536000, immutable")
     assert has_colour(opened(await small.read()), RED)
-    known = {"If-None-Match": small.headers["ETag"]}
-    again = await shop.orders.get("/v1/products/Cup/picture/small", headers=known)
-    assert (again.status, again.headers["Cache-Control"]) == (304, "no-cache")
-    await problem(await shop.orders.get(f"{CUP}/picture/huge"), 404, "not_found")
-
-    blue = await give(shop, staff, BLUE)
-    newer = await shop.orders.get(f"{CUP}/picture/large?v={red}", headers=known)
-    assert newer.headers["Cache-Control"] == "no-cache"
-    assert has_colour(opened(await newer.read()), BLUE)
-
-    for _ in range(2):
-        assert await (await shop.orders.delete(f"{CUP}/picture", headers=staff.headers)).json() == await without.json()
-    await problem(await shop.orders.get(f"{CUP}/picture/small?v={blue}"), 404, "not_found")
+    await problem(await shop.orders.get(f"/v1/pictures/{red}/huge"), 404, "not_found")
+    await shop.stock(staff, "cup", 0, price=1)
+    await show(shop, staff, [red, blue], picture=blue)
+    assert await first() == blue
+    await problem(await show(shop, staff, [red, "0" * 16]), 422, "invalid_body")
+    await show(shop, staff, [red])  # the variant loses its picture with the product
+    assert await first() == red
+    await problem(await shop.orders.get(f"/v1/pictures/{blue}/small"), 404, "not_found")
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.ORDERS))]
-    assert {(one.action, one.before["picture"], one.after["picture"]) for one in entries if "picture" in one.after} == {
-        ("put_picture", "", red), ("put_picture", red, blue), ("delete_picture", blue, ""), ("delete_picture", "", ""),
-    }  # fmt: skip
-    assert {(one.actor, one.target) for one in entries} == {(staff.id, "products/cup")}
+    assert sorted((one.action, len(one.after["pictures"])) for one in entries if "pictures" in one.after) == [
+        ("add_picture", 1), ("add_picture", 2), ("replace_product", 1),
+    ]  # fmt: skip
     assert (await audit(shop.store)).is_clean
-
-
-async def test_a_product_keeps_its_picture_and_hides_it_while_archived(shop: Shop, staff: Person) -> None:
-    red = await give(shop, staff, RED)
-    archived = {"name": "A cup", "price": 1, "currency": "EUR", "is_active": False}
-    assert (await (await shop.orders.put(CUP, json=archived, headers=staff.headers)).json())["picture"] == red
-    await problem(await shop.orders.get(f"{CUP}/picture/small?v={red}"), 404, "not_found")
-    for_staff = await shop.orders.get(f"{CUP}/picture/small?v={red}", headers=staff.headers)
-    assert (for_staff.status, for_staff.headers["Cache-Control"]) == (200, "private, no-cache")
-    await shop.store.put(product_key("cup"), encode(Product("cup", "A cup", 1, "EUR", 1)))  # as an older version does
-    assert (await (await shop.orders.get(CUP)).json())["picture"] == red
 
 
 async def test_files_are_shared_and_end_with_their_last_product(shop: Shop, staff: Person) -> None:
     await shop.stock(staff, "cup-2", 0)
     red = await give(shop, staff, RED)
-    assert await give(shop, staff, RED, "cup-2") == await give(shop, staff, RED) == red
-    assert await kept(shop.store) == {f"{red}/{rest}" for rest in ("small", "large", "of/cup", "of/cup-2")}
-    pictures = Pictures(shop.orders_store, Catalogue(shop.orders_store))
-    shown = await pictures.shown("cup")
+    assert (await show(shop, staff, [red], "cup-2")).status == 200
     await asyncio.gather(*(give(shop, staff, (0, 40 * n, 0), sku) for n in range(3) for sku in ("cup", "cup-2")))
-    blue = await give(shop, staff, BLUE)
-    assert (await shop.orders.delete("/v1/products/cup-2/picture", headers=staff.headers)).status == 200
-    assert await kept(shop.store) == {f"{blue}/{rest}" for rest in ("small", "large", "of/cup")}
-    assert shown is not None
-    assert has_colour(opened(await pictures.file(shown, "small")), RED)  # a read that began before the changes
+    await show(shop, staff, [])
+    assert len(await kept(shop.store)) == 4
+    await show(shop, staff, [red], "cup-2")
+    assert await kept(shop.store) == {red}
+    assert (await audit(shop.store)).is_clean
 
 
 async def test_a_refused_upload_changes_nothing(shop: Shop, staff: Person) -> None:
@@ -238,8 +225,7 @@ async def test_a_refused_upload_changes_nothing(shop: Shop, staff: Person) -> No
     await problem(await upload(shop, staff, good, kind="multipart/form-data"), 415, "unsupported_media_type")
     await problem(await upload(shop, staff, bytes(PICTURE_BYTES_MAX + 1)), 413, "body_too_large")
     await problem(await upload(shop, staff, in_chunks()), 413, "body_too_large")
-    await problem(await shop.orders.delete(f"{CUP}/picture", headers=customer.headers), 403, "forbidden")
-    await problem(await shop.orders.delete("/v1/products/pot/picture", headers=staff.headers), 404, "not_found")
+    await problem(await upload(shop, customer, good), 403, "forbidden")
     assert (await shop.store.range(PICTURES)).revision == before
 
 

@@ -76,7 +76,7 @@ async def test_an_order_is_refused_if_the_sku_is_now_another_product(shop: Shop)
     await shop.stock(staff, "mug", 5)
     await put_product(shop, staff)
     cart = await cart_with(shop, ada)
-    await shop.store.delete(b"orders/product/mug")  # only an operator can do that
+    await shop.store.delete(b"orders/item/mug/mug")  # only an operator can do that
     await problem(await place(shop, ada, **seen(cart)), 422, "unknown_product")
     await put_product(shop, staff, name="A voucher")
     await problem(await place(shop, ada, **seen(cart)), 409, "product_changed")

@@ -7,17 +7,20 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.catalogue import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.inputs import VariantInput, input_of
 from services.orders.fulfilment import fulfilment_rules as rules
 from services.orders.fulfilment.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.staff import search
 from services.tools.audit.run import audit
-from tests.services.helpers.many_products import LONGEST_NAME, SKUS, each, stock_all
+from tests.services.helpers.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import problem
 from tests.services.orders.test_delivery_addresses import erased
@@ -60,17 +63,22 @@ async def test_the_largest_order_with_the_most_parts(
         # A cart with other capitals. The first attempt to order it fails, because a price has changed.
         cart = await paid.did(buyer, "/v1/carts")
         lines = [{"sku": sku.lower(), "quantity": QUANTITY_MAX} for sku in SKUS]
-        filled = await client.patch(f"/v1/carts/{cart['id']}", json={"lines": lines}, headers=buyer.headers)
+        as_json = {**buyer.headers, "Content-Type": "application/json"}
+        body = json.dumps({"lines": lines}, ensure_ascii=False)
+        filled = await client.patch(f"/v1/carts/{cart['id']}", data=body, headers=as_json)
         assert (await filled.json())["can_be_ordered"]
-        body = json.dumps({"lines": each(QUANTITY_MAX, name=LONGEST_NAME), "ship_to": ADDRESS}, ensure_ascii=False)
+        body = json.dumps({"lines": each(QUANTITY_MAX, name=LONGEST_ITEM_NAME), "ship_to": ADDRESS}, ensure_ascii=False)
         answer = await client.post(
             "/v1/orders", data=body, headers={**buyer.once(), "Content-Type": "application/json"}
         )
         assert answer.status == 201, await answer.text()
         order = await answer.json()
-        record = await store.get(f"orders/product/{SKUS[-1]}".encode())
-        assert record is not None
-        await store.put(record.key, record.value.replace(b"1000000", b"1000001"))
+        catalogue = Catalogue(store)  # that of another process
+        before = await catalogue.by_sku(SKUS[-1])
+        assert before is not None
+        await catalogue.save(
+            replace(input_of(before.product), variants=(VariantInput(SKUS[-1], 1_000_001),)), before, None
+        )
         with_payment = {"cart_id": cart["id"], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
         other = await paid.did(buyer, "/v1/orders", with_payment)
         assert other["total"] == order["total"] + QUANTITY_MAX

@@ -1,0 +1,200 @@
+"""Products with variants, SKUs with any signs, goods without counted stock, descriptions and categories."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import kvstore
+from services.contracts.catalogue import PICTURES_MAX, SKU_CHARS_MAX, VARIANTS_MAX, escaped
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.categories import DEPTH_MAX, Categories
+from services.orders.catalogue.descriptions import clean_html, plain_text
+from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, handle_from
+from services.orders.catalogue.records import PICTURES
+from services.orders.catalogue.resizing import Picture
+from services.shared.problems import Problem
+from services.shared.store.audit_log import Origin, StaffRequest
+from services.shared.store.owners import Service
+from services.tools.audit.run import audit
+from tests.services.helpers.event_history import check_every_change_has_its_event
+from tests.services.helpers.indexes import check_indexes
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import Shop, problem
+
+PRODUCTS = "/v1/catalogue/products"
+ODD = "a/b {0} 100%2F,茶?#+"
+BY = StaffRequest(Service.ORDERS, 7, "s", 0, "replace_product", "", Origin("", "", ""))
+
+
+def hoodie(*skus: str, **fields: Any) -> dict[str, Any]:
+    variants = [{"sku": sku, "price": 1000 + at, "options": [f"{at}", ""]} for at, sku in enumerate(skus)]
+    return {"name": "Men's Hoodie", "currency": "EUR", "options": ["Size", "Logo"], "variants": variants} | fields
+
+
+async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path) as paid:
+        client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD, ODD.upper(), "a")
+        product = await paid.did(staff, PRODUCTS, hoodie(*skus))
+        cart = await paid.did(buyer, "/v1/carts")
+        for pieces, sku in enumerate(skus, 1):
+            await paid.did(staff, f"/v1/products/{escaped(sku)}/stock", {"delta": 10, "reason": "delivery"})
+            path = f"/v1/carts/{cart['id']}/lines/{escaped(sku)}"
+            assert (await client.put(path, json={"quantity": pieces}, headers=buyer.headers)).status == 200
+        await problem(await client.get(f"/v1/products/{escaped(ODD.capitalize())}"), 404, "not_found")  # which one?
+        order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
+        assert {(one["sku"], one["name"], one["unit_price"]) for one in order["lines"]} == {
+            (sku, f"Men's Hoodie ({at})", 1000 + at) for at, sku in enumerate(skus)
+        }
+        await paid.paid(order)
+        await paid.becomes(order, state="confirmed")
+        gone = [{"sku": ODD.upper(), "quantity": 2}]
+        await paid.did(
+            staff, f"/v1/orders/{order['id']}/cancel-lines", {"lines": gone, "restocked": gone, "reason": "x"}
+        )
+        shown = await (await client.get("/v1/catalogue/handles/mens-hoodie")).json()
+        assert (shown["id"], [one["available"] for one in shown["variants"]]) == (product["id"], [9, 10, 7])
+        levels = await (await client.get("/v1/stock", params={"skus": ",".join(map(escaped, skus))})).json()
+        assert [one["sku"] for one in levels] == list(skus)
+        await paid.becomes(order, payment_status="partially_refunded")
+        assert (await audit(store, paid.books)).violations == []
+
+
+async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path) as paid:
+        shop, staff, buyer = paid.shop, paid.staff, paid.buyer
+
+        async def put(**fields: Any) -> None:
+            body = {"name": "A book", "price": 500, "currency": "EUR", **fields}
+            assert (await shop.orders.put("/v1/products/book", json=body, headers=staff.headers)).ok
+
+        await put(is_counted=False)
+        assert await paid.get("/v1/products/book/stock") == {"sku": "book", "available": None}
+        refused = await problem(await shop.order(buyer, {"book": 1, "cup": 10**5}), 409, "insufficient_stock")
+        assert refused["errors"][0]["pointer"] == "/lines/1/quantity"
+        order, dropped = [await (await shop.order(buyer, {"book": 50, "cup": 1}, ship_to=ADDRESS)).json() for _ in "12"]
+        await put(is_counted=False, customer_limit=100)
+        await problem(await shop.order(buyer, {"book": 1}), 409, "unpaid_limit")
+        await put()
+        await problem(await shop.order(buyer, {"book": 1}), 409, "insufficient_stock")
+        await paid.did(buyer, f"/v1/orders/{dropped['id']}/cancel", {"reason": "twice"})
+        await paid.paid(order)
+        await paid.becomes(order, state="confirmed")
+        path, one = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
+        await paid.did(staff, f"{path}/shipments", {"lines": one})
+        await paid.did(staff, f"{path}/shipments/1/take-back", {"restocked": one, "reason": "moved"})
+        await paid.did(staff, f"{path}/shipments", {"lines": one})
+        assert (await store.range(prefix=b"orders/stock/book/")).records == ()
+        assert (await audit(store, paid.books)).violations == []
+        await check_every_change_has_its_event(store)
+
+
+async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -> None:
+    async with Shop(store, with_users=False) as shop:
+        staff, buyer = await shop.staff(), await shop.customer()
+
+        async def create(body: dict[str, Any]) -> Any:
+            return await shop.orders.post(PRODUCTS, json=body, headers=staff.once())
+
+        first = await create(hoodie("s", "m"))
+        await shop.orders.post("/v1/products/m/stock", json={"delta": 5, "reason": "delivery"}, headers=staff.once())
+        assert (await problem(await create(hoodie("l", "m")), 409, "sku_taken"))["errors"][0]["pointer"] == (
+            "/variants/1/sku"
+        )
+        await problem(await create(hoodie("l", handle="mens-hoodie")), 409, "handle_taken")
+        for wrong in (hoodie("l", "l"), hoodie("l", options=["Size"]), hoodie(".."), hoodie("l "), hoodie()):
+            await problem(await create(wrong), 422, "invalid_body")
+        simple = {"name": "A", "price": 1, "currency": "EUR"}
+        answer = await shop.orders.put("/v1/products/s", json=simple, headers=staff.headers)
+        await problem(answer, 409, "product_has_options")
+
+        assert (await shop.order(buyer, {"m": 1})).status == 201
+        path = first.headers["Location"]
+        seen = {**staff.headers, "If-Match": (await shop.orders.get(path)).headers["ETag"]}
+        assert (await shop.orders.put(path, json=hoodie("s", is_active=False), headers=seen)).status == 200
+        await problem(await shop.orders.put(path, json=hoodie("s"), headers=seen), 412, "precondition_failed")
+        await problem(await shop.orders.get(path), 404, "not_found")
+        await problem(await shop.order(buyer, {"m": 1}), 409, "product_unavailable")
+        second = await (await create(hoodie("m"))).json()
+        assert (second["handle"], second["variants"][0]["available"]) == ("mens-hoodie-2", 4)
+        assert (await audit(store)).violations == []
+
+
+async def test_the_largest_product_is_one_transaction(store: kvstore.Client) -> None:
+    catalogue, skus = Catalogue(store), [f"{at:03}".ljust(SKU_CHARS_MAX, "茶") for at in range(VARIANTS_MAX)]
+    given = msgspec.convert(hoodie(*skus, name="茶" * 255, description="茶" * 100_000), ProductInput)
+    stored = await catalogue.save(given, None, BY, stock=dict.fromkeys(skus, 1), reason="opening stock")
+    assert await catalogue.save(given, stored, BY) == stored
+    files = [Picture(f"{at:016x}", {"small": b"s", "large": b"l"}) for at in range(PICTURES_MAX)]
+    given = msgspec.structs.replace(given, pictures=tuple(PictureInput(one.hash) for one in files))
+    for count in (PICTURES_MAX // 2, PICTURES_MAX):
+        part = msgspec.structs.replace(given, pictures=(given.pictures or ())[:count])
+        stored = await catalogue.commit(await catalogue.prepare(part, stored, BY, files=files), BY)
+    with pytest.raises(Problem, match="two steps"):
+        await catalogue.save(msgspec.structs.replace(given, pictures=()), stored, BY)
+    for count in (PICTURES_MAX // 2, 0):
+        stored = await catalogue.save(
+            msgspec.structs.replace(given, pictures=(given.pictures or ())[:count]), stored, BY
+        )
+    assert (await store.range(prefix=PICTURES)).records == ()
+    assert await check_indexes(store) == 1
+
+
+async def test_writers_at_the_same_time_keep_the_catalogue_whole(store: kvstore.Client) -> None:
+    async def create(number: int) -> None:
+        catalogue = Catalogue(store)
+        given = ProductInput("A cup", "EUR", (VariantInput(f"cup-{number % 3}", 1),))
+        await catalogue.categories.ensure(("Kitchen", "茶具"), None)
+        await catalogue.change(lambda: catalogue.prepare(given, None, None), None)
+
+    results = await asyncio.gather(*map(create, range(6)), return_exceptions=True)
+    assert sorted(one.code if isinstance(one, Problem) else repr(one) for one in results) == (
+        ["None"] * 3 + ["sku_taken"] * 3
+    )
+    assert await check_indexes(store) == 3
+    assert len((await Categories(store).tree()).by_id) == 2
+
+
+async def test_categories_are_a_tree_with_any_names(store: kvstore.Client) -> None:
+    async with Shop(store, with_users=False) as shop:
+        staff, categories = await shop.staff(), Categories(store)
+        top, dvds = [await categories.ensure(("Home & Garden", "DVDs / 茶具")[:depth], None) for depth in (1, 2)]
+        made = await shop.orders.post(PRODUCTS, json=hoodie("s", category_ids=[dvds]), headers=staff.once())
+
+        async def paths() -> list[list[str]]:
+            return [
+                one["path"] for one in (await (await shop.orders.get(made.headers["Location"])).json())["categories"]
+            ]
+
+        async def put(category_id: int, **body: Any) -> Any:
+            return await shop.orders.put(f"/v1/categories/{category_id}", json=body, headers=staff.headers)
+
+        assert (await put(top, name="Men's")).status == 200
+        assert await paths() == [["Men's", "DVDs / 茶具"]]
+        await problem(await put(top, name="Men's", parent_id=dvds), 422, "invalid_body")
+        await problem(await put(dvds, name="Men's"), 409, "category_taken")
+        deep = await categories.ensure("x" * (DEPTH_MAX - 1), None)
+        await problem(await put(top, name="Men's", parent_id=deep), 409, "too_many_categories")
+        await problem(
+            await shop.orders.delete(f"/v1/categories/{top}", headers=staff.headers), 409, "category_not_empty"
+        )
+        assert (await shop.orders.delete(f"/v1/categories/{dvds}", headers=staff.headers)).status == 204
+        assert await paths() == []
+
+
+def test_descriptions_keep_simple_html_and_nothing_that_runs() -> None:
+    dirty = (
+        '<p style="x" onclick="x">T<b>ea</b> & <a href="javascript:x">cake</a></p><script>x</script><img src=x><li>2'
+    )
+    clean = clean_html(dirty)
+    assert clean == '<p>T<b>ea</b> &amp; <a rel="noopener noreferrer">cake</a></p><li>2</li>'
+    assert (clean_html(clean), plain_text(clean)) == (clean, "Tea & cake 2")
+    with pytest.raises(Problem, match="tags"):
+        clean_html("<b>" * 30_000)
+    assert [handle_from(name) for name in ("Men's T-Shirt", "茶具 2", "हिंदी", "?")] == [
+        "mens-t-shirt", "茶具-2", "हिंदी", "product",
+    ]  # fmt: skip
