@@ -98,12 +98,12 @@ class _Progress:
 
 
 async def _fill(endpoints: str, size: Size, password: str, console: Console) -> Filler:
-    async with kvstore.connect(endpoints, timeout=_READY_S) as store:
+    async with kvstore.connect(endpoints) as store:
         await create_staff(store, _STAFF_EMAIL, password, "Bench", 0, Role.STAFF, replace=False)
         filler = Filler(store, size)
         await filler.products(_Progress("variants", size.variants, console).advance)
         await filler.orders(_Progress("orders", size.orders, console).advance)
-        await filler.index_orders(_Progress("orders in the index", size.orders, console).advance)
+        await filler.index_orders(_Progress("index for phone calls", size.orders, console).advance)
     return filler
 
 
@@ -177,7 +177,7 @@ async def _first_answer_s(session: aiohttp.ClientSession, ask: Ask) -> float:
     while time.perf_counter() - began_s < _READY_S:
         path, parameters = ask()
         async with session.get(path, params=parameters) as answer:
-            if answer.status != 503:
+            if answer.status < 500:
                 break
     return time.perf_counter() - began_s
 

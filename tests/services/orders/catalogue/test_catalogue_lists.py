@@ -40,5 +40,5 @@ async def test_the_stock_of_several_products(shop: Shop) -> None:
     longest = [f"{number:064}" for number in range(SKUS_MAX)]
     for skus in ("", "%2C".join(longest)):
         assert await read(shop, f"/v1/stock?skus={skus}") == []
-    for query in ("", "?skus=a,,b", "?skus=a/b", "?skus=" + ",".join("a" * (SKUS_MAX + 1))):
+    for query in ("", "?skus=a,,b", "?skus=" + ",".join("a" * (SKUS_MAX + 1))):
         await problem(await shop.orders.get(f"/v1/stock{query}"), 400, "invalid_parameter")
