@@ -103,7 +103,9 @@ async def _fill(endpoints: str, size: Size, password: str, console: Console) -> 
         filler = Filler(store, size)
         await filler.products(_Progress("variants", size.variants, console).advance)
         await filler.orders(_Progress("orders", size.orders, console).advance)
-        await filler.index_orders(_Progress("index for phone calls", size.orders, console).advance)
+        console.print("the index for phone calls ", end="")
+        await filler.index_orders(partial(console.print, ".", end=""))
+        console.print()
     return filler
 
 

@@ -51,7 +51,7 @@ class Size(Struct, frozen=True):
 
 
 class Filler:
-    """The methods raise `KvError` and `Problem`. They call `advance` with the number of things they have just done."""
+    """The methods raise `KvError` and `Problem`. `advance` gets the number of things that were just written."""
 
     def __init__(self, store: kvstore.Client, size: Size) -> None:
         self._store = store
@@ -91,12 +91,12 @@ class Filler:
 
         await _each(range(0, self._size.orders, _BATCH_ORDERS), write, _BATCHES_AT_ONCE)
 
-    async def index_orders(self, advance: Advance) -> None:
-        """Do what the worker of a running shop does all the time: put new orders into the index for phone calls."""
+    async def index_orders(self, tell: Callable[[], None]) -> None:
+        """Do what the worker of a running shop does all the time: put new orders into the index for phone calls.
+        Call `tell` after each step."""
         index = OrderIndex(self._store)
         while not await index.catch_up():
-            pass
-        advance(self._size.orders)
+            tell()
 
     def order(self, number: int) -> Order:
         """Return an order. The newest ones wait for packing. Its customer has the number `user_id` - 1."""

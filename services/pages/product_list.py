@@ -1,4 +1,4 @@
-"""What the shop's list of products and that of the back office share: the search that the address asks for."""
+"""The search behind the lists of products, in the shop and in the back office."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.product_lists import SEARCH_CHARS_MAX, ProductList, Sort
+from services.contracts.product_lists import SEARCH_CHARS_MAX, ProductList, ProductSummary, Sort
 from services.pages.visit import Visit
 from services.pages.wording import N_
 
@@ -51,7 +51,8 @@ async def read_listing(visit: Visit, **filters: str | None) -> Listing:
         **prices,
         **filters,
     }
-    products, cursor = [], visit.parameter("starting_after")
+    products: list[ProductSummary] = []
+    cursor = visit.parameter("starting_after")
     for _ in range(_ROUNDS_MAX):
         room = PRODUCTS_SHOWN - len(products)
         page = await visit.orders.get("/v1/products", ProductList, limit=room, starting_after=cursor, **parameters)

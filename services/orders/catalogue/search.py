@@ -48,6 +48,7 @@ VARIANTS_READ_MAX: Final = 1000  # for one page: one request to the store, and r
 WAIT_S: Final = 5.0  # for the index. Then the caller is asked to try again, before its own time is over
 _MENU_LEVEL_MAX: Final = 200  # categories below one parent. Nobody reads more, and the others are found by their names
 _SLICE_S: Final = 0.002  # of work on the index, after which other requests get a turn
+_OUTAGE_S: Final = 3600.0  # the watch outlasts such an outage of the store, so the index need not be filled again
 _PAUSE_S: Final = 0.5  # after a failure of the store: about as long as an election
 
 Words = Annotated[
@@ -167,13 +168,11 @@ class ProductSearch:
         """Fill the index, and follow all changes of products. It goes on after failures of the store."""
         while True:
             try:
-                if self._revision < 0:
-                    await self._fill()
+                await self._fill()
                 await self._follow()
-            except kvstore.KvError as error:
-                if isinstance(error, kvstore.Refused):  # the changes are forgotten, or it is a restored store
-                    self._revision = -1
-                log.warning("the search cannot follow the products, and tries again", code=error.code)
+            except kvstore.KvError as error:  # the changes may be forgotten, or the store may be a restored one
+                log.warning("the search cannot follow the products, and reads them again", code=error.code)
+            self._revision = -1
             await asyncio.sleep(_PAUSE_S)
 
     async def _fill(self) -> None:
@@ -185,14 +184,13 @@ class ProductSearch:
         await self._advance(revision)
 
     async def _follow(self) -> None:
-        end = kvstore.prefix_end(PRODUCTS)
-        watch = self._store.watch(PRODUCTS_CHANGED, end, from_revision=self._revision + 1, prev=True, marks=True)
-        async with watch:
+        start, end, first = PRODUCTS_CHANGED, kvstore.prefix_end(PRODUCTS), self._revision + 1
+        async with self._store.watch(start, end, from_revision=first, prev=True, timeout=_OUTAGE_S) as watch:
             async for events in watch.revisions():
                 for event in events:
                     if event.key.startswith(PRODUCTS):
                         await self._change(event.prev, event.record)
-                await self._advance(watch.next_revision - 1)
+                await self._advance(events[0].revision)
 
     async def _change(self, before: kvstore.Record | None, after: kvstore.Record | None) -> None:
         self._index.change(_product_in(before), _product_in(after))

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
 from pyroaring import BitMap
@@ -28,14 +28,15 @@ from services.orders.catalogue.words import Analyser, Wanted, code_of, words_of
 K = TypeVar("K", str, int)
 Key = tuple[int, str, int]  # the place of a product in a list: a number or a text to sort by, and then its id
 
-DESCRIPTION_CHARS_MAX: Final = 5000  # are searched: two pages. A longer text would hold up the process for too long
+# Of a description, and of all labels together: two pages. A longer text would hold up the process for too long.
+TEXT_CHARS_MAX: Final = 5000
 # A beginning stands for at most this many words, and as many numbers. "4" begins all barcodes of a German shop.
 EXPANSIONS_MAX: Final = 1000
 _DESCRIPTION_BEGINNING_MIN: Final = 4  # letters. Otherwise `red` would find each text with "reduced"
-_SORTED_MAX: Final = 1000  # so many results are sorted. More are picked from the sorted list of all products
+_SORTED_MAX: Final = 1000  # at most 1,000 results are sorted. More are picked from the sorted list of all products
 _SORT_CHARS_MAX: Final = 100  # of a name. They stand in a cursor, which has room for 512 bytes
 _LAST: Final = "\U0010ffff"
-# What a whole word and a beginning add to the relevance.
+# The relevance of a whole word, and that of a beginning.
 _IN_NAME: Final = (8, 5)
 _IN_LABEL: Final = (4, 3)
 _IN_DESCRIPTION: Final = (2, 1)
@@ -43,7 +44,7 @@ _EXACT_CODE: Final = 1000  # more than all words of a search together
 
 
 class Entry(Struct, frozen=True, gc=False):
-    """What a list shows of a product. `sku`, `price` and `former_price` are those of its cheapest variant.
+    """A product as a list shows it. `sku`, `price` and `former_price` are those of its cheapest variant.
     `counted_skus` is None if a variant needs no stock. Variants that are not for sale count only if no other is."""
 
     id: int
@@ -110,7 +111,7 @@ class Postings(Generic[K]):
         return BitMap.union(single, *[slots for slots in found if isinstance(slots, BitMap)])
 
     def between(self, lowest: K | None, highest: K | None) -> Iterator[K]:
-        """Iterate over the keys from `lowest` to `highest`, both included. None is no bound."""
+        """Iterate over the keys from `lowest` to `highest`, both included. A bound may be None."""
         keys: Iterator[K] = self._keys.irange(lowest, highest)
         return keys
 
@@ -152,7 +153,7 @@ class SearchIndex:
         if product is None:
             return
         slot = self._slots.setdefault(product.id, len(self._slots))
-        for postings, keys_of in (
+        kinds: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
             (self._names, lambda one: self._analyser.terms_of_name(one.name)),
             (self._labels, self._terms_of_labels),
             (self._descriptions, self._terms_of_description),
@@ -160,7 +161,8 @@ class SearchIndex:
             (self.currencies, lambda one: {one.currency}),
             (self.categories, lambda one: set(one.category_ids)),
             (self.prices, lambda one: {variant.price for variant in _shown_variants(one)}),
-        ):
+        )
+        for postings, keys_of in kinds:
             postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
         if before is not None:
             for slots in (*self._sorted.values(), self.all, self.active):
@@ -248,14 +250,14 @@ class SearchIndex:
                 yield weight, slots
 
     def _terms_of_labels(self, product: Product) -> set[str]:
-        values = {value for variant in _shown_variants(product) for value in variant.options}
-        terms = self._analyser.terms(" ".join((product.brand, *product.tags, *values)))
+        values = dict.fromkeys(value for variant in _shown_variants(product) for value in variant.options)
+        terms = self._analyser.terms(" ".join((product.brand, *values, *product.tags))[:TEXT_CHARS_MAX])
         return terms.union(words_of(" ".join(variant.sku for variant in product.variants)))
 
     def _terms_of_description(self, product: Product) -> set[str]:
         # Tags seldom take more than three quarters of a description.
-        text = plain_text(product.description[: 4 * DESCRIPTION_CHARS_MAX])
-        return self._analyser.terms(text[:DESCRIPTION_CHARS_MAX])
+        text = plain_text(product.description[: 4 * TEXT_CHARS_MAX])
+        return self._analyser.terms(text[:TEXT_CHARS_MAX])
 
     def _key_of_slot(self, sort: Sort) -> Callable[[int], Key]:
         key, entries = _KEYS[sort], self._entries

@@ -118,16 +118,15 @@ async def test_a_list_shows_each_change_of_another_process_at_once(store: kvstor
         assert await initials(searching) == "BP"
 
 
-@pytest.mark.parametrize("error", [kvstore.Unavailable("away"), kvstore.Refused("old", code="revision_compacted")])
 async def test_the_index_catches_up_after_its_watch_has_failed(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, error: kvstore.KvError
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     catalogue, is_written = Catalogue(store), asyncio.Event()
     await add(catalogue, "Cup", VariantInput(sku="c", price=500))
 
     async def failing(_: ProductSearch) -> None:
         await is_written.wait()
-        raise error
+        raise kvstore.Refused("the changes are forgotten", code="revision_compacted")
 
     monkeypatch.setattr(search, "_PAUSE_S", 0)
     async with running(store) as searching:
