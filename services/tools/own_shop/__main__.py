@@ -42,6 +42,9 @@ _NEW_SETTINGS: Final = """\
 # The mail server, and the address at which customers reach the shop. Without them, mails become files in data/mail.
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
 #SHOP_URL='https://lamps.example'
+
+# The language of your products' texts. The search ignores the endings of its words.
+#SHOP_LANGUAGE='en'
 """
 
 
