@@ -110,10 +110,12 @@ class _BoundedAnswers(ResponseHandler):
     """Ends a connection whose receiver sends too much for one request. aiohttp alone parses any number of interim
     answers (1xx), and keeps all answers that arrive while the connection is idle."""
 
-    _bytes_left = _ANSWER_BYTES_MAX
+    def __init__(self, loop: asyncio.AbstractEventLoop, bytes_max: int) -> None:
+        super().__init__(loop)
+        self._bytes_left = self._bytes_max = bytes_max
 
     def set_response_params(self, **params: Any) -> None:
-        self._bytes_left = _ANSWER_BYTES_MAX  # a request begins
+        self._bytes_left = self._bytes_max  # a request begins
         super().set_response_params(**params)
 
     def data_received(self, data: bytes) -> None:
@@ -125,7 +127,9 @@ class _BoundedAnswers(ResponseHandler):
 
 
 @contextlib.asynccontextmanager
-async def webhook_session(allowed: Networks) -> AsyncIterator[aiohttp.ClientSession]:
+async def webhook_session(
+    allowed: Networks, answer_bytes_max: int = _ANSWER_BYTES_MAX
+) -> AsyncIterator[aiohttp.ClientSession]:
     """Open an HTTP client that connects only to public addresses, and to the networks `allowed`."""
 
     def opened(found: Any) -> socket.socket:
@@ -141,8 +145,8 @@ async def webhook_session(allowed: Networks) -> AsyncIterator[aiohttp.ClientSess
     resolver = _Resolver()
     # The callers limit the connections of each receiver. A common limit would let a slow one hold up the others.
     connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0)
-    protocol: type[ResponseHandler] = _BoundedAnswers
-    connector._factory = partial(protocol, loop=asyncio.get_running_loop())  # aiohttp has no option for this
+    protocol: Any = partial(_BoundedAnswers, asyncio.get_running_loop(), answer_bytes_max)
+    connector._factory = protocol  # aiohttp has no option for this
     try:
         async with aiohttp.ClientSession(
             connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False
@@ -179,7 +183,10 @@ async def _post(
         return Sent("timeout")
     except aiohttp.ClientSSLError:
         return Sent("tls")
-    except aiohttp.ClientConnectorError as error:
-        return Sent("internal_address" if isinstance(error.os_error, _InternalAddress) else "unreachable")
-    except (aiohttp.ClientError, OSError, ValueError):
-        return Sent("unreachable")
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        return Sent("internal_address" if is_internal_failure(error) else "unreachable")
+
+
+def is_internal_failure(error: Exception) -> bool:
+    """Return whether a request of a `webhook_session` has failed because its address is internal."""
+    return isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, _InternalAddress)

@@ -1,0 +1,172 @@
+"""A product as a file describes it, whatever the format, and the reading of single cells."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Callable
+from decimal import ROUND_HALF_UP, Decimal
+from typing import Any, Final
+
+from msgspec import Struct, field
+
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.imports import Remark, RemarkCode
+
+GRAMS: Final = {"g": Decimal(1), "kg": Decimal(1000), "lb": Decimal("453.59237"), "oz": Decimal("28.349523125")}
+_NO: Final = frozenset({"0", "-1", "false", "no", "falsch", "faux", "falso", "否"})  # spreadsheets translate FALSE
+# A sign of a currency may stand before or after the number. Marks between thousands need groups of three digits.
+_NUMBER: Final = re.compile(
+    r"[^\d.,-]{0,4}(-?)(\d{0,15}|[1-9]\d{0,2}([.,' ])\d{3}(?:\3\d{3}){0,3})(?:(?!\3)[.,](\d{0,20}))?[^\d.,-]{0,4}"
+)
+_THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d.,])")
+
+
+class Row(Struct):
+    """A row of a file. `number` is that in a spreadsheet, where the header is 1. `cells` has the columns that we read,
+    by our names for them."""
+
+    number: int
+    cells: dict[str, str]
+
+    def __getitem__(self, name: str) -> str:
+        return self.cells.get(name, "")
+
+
+class Refused(Exception):
+    """A row cannot be imported. `value` is the part of it that is wrong."""
+
+    def __init__(self, code: RemarkCode, value: str = "") -> None:
+        super().__init__(code)
+        self.code: RemarkCode = code
+        self.value = value
+
+
+class VariantEntry(Struct):
+    """A variant. `sku` is empty if the file has none. `fields` are those of the catalogue's variant for which the file
+    has a column. `picture` is an address or the name of a file. `stock_revision` comes from our own exports: the
+    revision at which the stock on hand had last changed."""
+
+    row: int
+    sku: str
+    options: tuple[str, ...]
+    fields: dict[str, Any]
+    picture: str | None = None
+    stock: int | None = None
+    stock_revision: int = 0
+    is_repeated: bool = False  # an earlier row has the same SKU
+
+
+class Entry(Struct):
+    """A product. A field that is None, or missing in `fields`, has no column in the file, and keeps its value.
+
+    `handle` is empty if the format has none. Then `foreign_id` may have the id in the former shop. `categories` are
+    paths of names. `pictures` has the row of each address or file name. `currency` is that of the import."""
+
+    rows: list[int]
+    handle: str = ""
+    foreign_id: str = ""
+    currency: str = ""
+    fields: dict[str, Any] = field(default_factory=dict)
+    options: tuple[str, ...] = ()
+    categories: list[tuple[str, ...]] | None = None
+    pictures: dict[str, int] = field(default_factory=dict)
+    alt_texts: dict[str, str] = field(default_factory=dict)
+    variants: list[VariantEntry] = field(default_factory=list)
+    remarks: list[Remark] = field(default_factory=list)
+
+    def warn(self, row: int, code: RemarkCode, value: str = "") -> None:
+        self.remarks.append(Remark.of(row, code, value, is_refusal=False))
+
+    def refuse(self, row: int, refused: Refused) -> None:
+        self.remarks.append(Remark.of(row, refused.code, refused.value, is_refusal=True))
+
+    def refuse_all(self, refused: Refused) -> None:
+        """Refuse the whole product. Rows that were refused before keep their own reason."""
+        self.variants = []
+        self.remarks = [remark for remark in self.remarks if remark.is_refusal]
+        for row in sorted(set(self.rows) - {remark.row for remark in self.remarks}):
+            self.refuse(row, refused)
+
+
+def given(row: Row, **readers: Callable[[str], Any]) -> dict[str, Any]:
+    """Return the values of those of these columns that the file has."""
+    return {name: read(row[name]) for name, read in readers.items() if name in row.cells}
+
+
+def is_yes(cell: str) -> bool:
+    """Return whether a cell says yes. An empty one does, because that is the default of all such columns."""
+    return cell.lower() not in _NO
+
+
+def line(cell: str) -> str:
+    """Return a cell as one line of text."""
+    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+", " ", cell).strip()
+
+
+def parts(cell: str, separator: str = ",") -> list[str]:
+    """Return the parts of a list. A backslash keeps a separator in its part: `a\\, b`. The backslashes stay."""
+    found = re.findall(rf"(?:\\.|[^{separator}])+", cell, re.DOTALL)
+    return [part.strip() for part in found if part.strip()]
+
+
+def unescaped(part: str) -> str:
+    return line(re.sub(r"\\([\\,>])", r"\1", part))
+
+
+def escaped(text: str) -> str:
+    return re.sub(r"[\\,>]", r"\\\g<0>", text)
+
+
+def names(cell: str) -> tuple[str, ...]:
+    """Return the different names in a list with commas."""
+    return tuple(dict.fromkeys(map(unescaped, parts(cell))))
+
+
+def paths(cell: str) -> list[tuple[str, ...]]:
+    """Return the categories in a cell such as `Clothing > Shirts, Sale`."""
+    return [path for one in parts(cell) if (path := tuple(map(unescaped, parts(one, ">"))))]
+
+
+def number(cell: str) -> Decimal:
+    """Return the number in a cell: `1234.5`, `1.234,50`, `€ 3,-`. A single mark is the decimal one. Raises `Refused`."""
+    found = _NUMBER.fullmatch(unicodedata.normalize("NFKC", cell).replace(",-", ""))
+    if found is None or not (found[2] or found[4]):
+        raise Refused("invalid_number", cell)
+    return Decimal(f"{found[1]}0{''.join(filter(str.isdecimal, found[2]))}.{found[4] or 0}")
+
+
+def whole(value: Decimal) -> int:
+    return int(value.to_integral_value(ROUND_HALF_UP))
+
+
+def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
+    """Return a price in minor units, or 0 if the cell is empty. `1,299` is a thousand and more, unless the currency has
+    three decimals. Raises `Refused`."""
+    cell, digits = row[column], MINOR_DIGITS[currency]
+    plain = _THOUSANDS.sub(r"\1\2", cell) if digits < 3 and ("," in cell or digits == 0) else cell
+    exact = number(plain or "0").scaleb(digits)
+    if exact < 0:
+        raise Refused("invalid_number", cell)
+    if exact != whole(exact) or (plain == cell and digits < 3 and _THOUSANDS.search(cell)):
+        entry.warn(row.number, "price_rounded", cell)
+    return whole(exact)
+
+
+def pieces(entry: Entry, row: Row) -> int | None:
+    """Return the stock of a row, or None if it has none. Raises `Refused`."""
+    if not row["stock"]:
+        return None
+    count = number(_THOUSANDS.sub(r"\1\2", row["stock"]) if "," in row["stock"] else row["stock"])
+    if count < 0:
+        entry.warn(row.number, "negative_stock", row["stock"])
+    return max(int(count), 0)
+
+
+def grams(entry: Entry, row: Row, unit: str) -> int:
+    """Return the weight of a row, or 0 if it has none that can be read."""
+    try:
+        return max(whole(number(row["weight"] or "0") * GRAMS[unit]), 0)
+    except Refused:
+        entry.warn(row.number, "value_left_out", row["weight"])
+        return 0

@@ -1,0 +1,88 @@
+"""Reads a CSV file as shops and spreadsheets write it, and keeps formulas out of the files that we write.
+
+A spreadsheet runs a cell that begins with `=`, `+`, `-` or `@`. So exports put an apostrophe before such a cell, and
+imports take it away.
+"""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import io
+import re
+from collections.abc import Generator
+from itertools import chain
+from typing import BinaryIO, Final
+
+from services.shared.problems import Problem
+
+# Some descriptions have whole pictures in them. In a longer cell, a quotation mark is missing.
+_CELL_CHARS_MAX: Final = 4 * 2**20
+_COLUMNS_MAX: Final = 5000  # plugins of WooCommerce add some hundred
+_SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart
+_MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+# For each Chinese encoding: a character of two bytes, and the signs and characters that make up nearly all usual text.
+_PAIRS: Final = re.compile(rb"(?:[\x81-\xfe][\x40-\xfe]){2,}")
+_USUAL: Final = {
+    "gb18030": re.compile(rb"[\xa1-\xa3\xb0-\xd7][\xa1-\xfe]"),
+    "cp950": re.compile(rb"[\xa1-\xc6][\x40-\x7e\xa1-\xfe]"),
+}
+_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]")  # noqa: RUF001  # Chinese spreadsheets take the wide signs too
+_END: Final = "\ufdd0"  # no text has this character
+
+
+def defused(cell: str) -> str:
+    """Return a cell that no spreadsheet takes for a formula. `restored` undoes this."""
+    return f"'{cell}" if _FORMULA.match(cell) else cell
+
+
+def restored(cell: str) -> str:
+    """Return a cell without the apostrophe that protects a formula or a number. "'Tis the season" stays as it is."""
+    is_protected = cell.startswith("'") and (_FORMULA.match(cell, 1) or cell[1:].replace(".", "").isdecimal())
+    return cell[1:] if is_protected else cell
+
+
+def encoding_of(file: BinaryIO) -> str:
+    """Return the likely encoding of a file: UTF-8, UTF-16, GB 18030 (with GBK), Big5, or Windows-1252."""
+    file.seek(0)
+    start = file.read(4)
+    for mark, name in _MARKS.items():
+        if start.startswith(mark):
+            return name
+    if b"\0" in start:
+        return "utf-16-be" if start.index(b"\0") % 2 == 0 else "utf-16-le"
+    file.seek(0)
+    sample = bytearray()
+    while len(sample) < _SAMPLE_BYTES and (line := file.readline(_SAMPLE_BYTES)):
+        if not line.isascii():
+            sample += line
+    text = sample.decode(errors="replace")
+    damaged = text.count("\ufffd")
+    if damaged * 10 <= len(text) - len(text.encode("ascii", "ignore")):
+        return "utf-8"
+    pairs = [run[at : at + 2] for run in _PAIRS.findall(sample) for at in range(0, len(run), 2)]
+    usual = {name: sum(bool(pattern.match(pair)) for pair in pairs) for name, pattern in _USUAL.items()}
+    best = max(usual, key=usual.__getitem__)
+    return best if usual[best] * 4 >= len(sample) - len(sample.decode("ascii", "ignore")) else "cp1252"
+
+
+def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None, None]:
+    """Yield the rows of a file, the header first. The last row is None if the file ends within quotation marks. A byte
+    that the encoding lacks becomes U+FFFD. Raises `Problem` `invalid_file`."""
+    csv.field_size_limit(_CELL_CHARS_MAX)
+    file.seek(0)
+    text = io.TextIOWrapper(file, encoding, errors="replace", newline="")
+    count = 0
+    try:
+        lines = iter(lambda: text.readline(_CELL_CHARS_MAX), "")
+        header = next((line for line in lines if line.strip() and not line.startswith("sep=")), "").lstrip("\ufeff")
+        separator = max(",;\t|", key=re.sub(r'"[^"]*"', "", header).count)
+        for count, row in enumerate(csv.reader(chain([header], lines, [_END]), delimiter=separator), 1):
+            if len(row) > _COLUMNS_MAX:
+                raise Problem("invalid_file", f"Row {count} has more than {_COLUMNS_MAX} columns. Delete unused ones")
+            if row != [_END]:
+                yield None if row and row[-1].endswith(_END) else row
+    except csv.Error:
+        raise Problem("invalid_file", f"A cell in row {count + 1} has no end. Add the missing quotation mark") from None
+    finally:
+        text.detach()

@@ -1,0 +1,120 @@
+"""Reads Shopify's product CSV, with its old and its new column names. Our own export is the same with more columns.
+
+The rows of a product have the same handle. The first one describes the product. Each row may have a variant, a picture,
+or both.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from services.contracts.catalogue import TEXT_CHARS_MAX
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import STANDARD_CLASS
+from services.orders.catalogue.transfer import entries
+from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
+
+UNTAXED_CLASS: Final = "zero"
+# Our name of each column, and its names in files. Our export has the first of these.
+COLUMNS: Final = {
+    "handle": "Handle|URL handle",
+    "name": "Title|标题|標題",
+    "description": "Body (HTML)|Description|Body",
+    "brand": "Vendor",
+    "type": "Type|Product type|Custom product type",
+    "taxonomy": "Product category|Standardized product type|Standard product type",
+    "tags": "Tags",
+    "published": "Published|Published on online store",
+    "status": "Status",
+    "option #": "Option# Name",
+    "value #": "Option# Value",
+    "sku": "Variant SKU|SKU",
+    "weight": "Variant Grams|Weight value (grams)",
+    "tracker": "Variant Inventory Tracker|Inventory tracker",
+    "stock": "Variant Inventory Qty|Inventory quantity|Variant Inventory Quantity",
+    "backorders": "Variant Inventory Policy|Continue selling when out of stock|Inventory policy",
+    "price": "Variant Price|Price",
+    "former_price": "Variant Compare At Price|Compare-at price",
+    "taxable": "Variant Taxable|Charge tax",
+    "barcode": "Variant Barcode|Barcode|Variant Barcodes|Barcodes",
+    "picture": "Image Src|Product image URL",
+    "position": "Image Position",
+    "alt": "Image Alt Text",
+    "variant_picture": "Variant Image|Variant image URL",
+    "gift_card": "Gift Card",
+    # Shopify has none of these.
+    "categories": "Categories",
+    "currency": "Currency",
+    "tax_class": "Variant Tax Class",
+    "customer_limit": "Variant Customer Limit",
+    "is_active": "Variant For Sale",
+    "stock_revision": "Variant Stock Revision",
+}
+_DEFAULT_VALUES: Final = ("default title", "default", "")
+
+
+def entry_of(rows: list[Row], currency: str) -> Entry:
+    """Return the product that these rows describe."""
+    first = next((row for row in rows if row["name"]), rows[0])
+    entry = Entry([row.number for row in rows], line(first["handle"] or first["name"]))
+    entry.fields = given(first, name=line, description=str, brand=line, tags=entries.names)
+    if "published" in first.cells or "status" in first.cells:
+        entry.fields["is_active"] = is_yes(first["published"]) and first["status"].lower() in ("", "active", "unlisted")
+    if first["gift_card"] and is_yes(first["gift_card"]):
+        entry.fields["is_active"] = False
+        entry.warn(first.number, "gift_card")
+    entry.categories = _categories(first)
+    if "picture" in first.cells:
+        ordered = sorted(rows, key=lambda row: int(row["position"][:9]) if row["position"].isdecimal() else 10**9)
+        entry.pictures = {row["picture"]: row.number for row in ordered if row["picture"]}
+        if "alt" in first.cells:
+            entry.alt_texts = {row["picture"]: line(row["alt"])[:TEXT_CHARS_MAX] for row in rows}
+    places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
+    sold = [row for row in rows if row["sku"] or row["price"] or any(row[f"value {at}"] for at in places)] or [first]
+    if len(sold) == 1 and first["option 1"].lower() in ("title", "") and sold[0]["value 1"].lower() in _DEFAULT_VALUES:
+        places = places[1:]
+    entry.options = tuple(line(first[f"option {at}"]) or f"Option {at}" for at in places)
+    for row in sold:
+        try:
+            options = tuple(line(row[f"value {at}"]) for at in places)
+            entry.variants.append(_variant(entry, row, options, (row["currency"] or first["currency"] or currency)))
+        except Refused as refused:
+            entry.refuse(row.number, refused)
+    return entry
+
+
+def _categories(row: Row) -> list[tuple[str, ...]] | None:
+    """Return the categories. The type is the shop's own word, so it wins over Shopify's taxonomy."""
+    if "categories" in row.cells:
+        return entries.paths(row["categories"])
+    if "type" not in row.cells and "taxonomy" not in row.cells:
+        return None
+    name = row["type"] or ("" if row["taxonomy"] == "Uncategorized" else row["taxonomy"])
+    return entries.paths(name.replace(",", "\\,"))
+
+
+def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) -> VariantEntry:
+    """Raises `Refused`."""
+    if currency not in MINOR_DIGITS:
+        raise Refused("unknown_currency", currency)
+    fields: dict[str, Any] = given(row, barcode=line, is_active=is_yes)
+    if row["price"]:
+        fields |= {"price": entries.amount(entry, row, "price", currency), "currency": currency}
+    if "former_price" in row.cells:
+        fields["former_price"] = entries.amount(entry, row, "former_price", currency)
+    if "weight" in row.cells:
+        fields["weight_g"] = entries.grams(entry, row, "g")
+    if "customer_limit" in row.cells:
+        fields["customer_limit"] = int(entries.number(row["customer_limit"] or "0"))
+    if "tax_class" in row.cells:
+        fields["tax_class"] = row["tax_class"] or STANDARD_CLASS
+    elif not is_yes(row["taxable"]):
+        fields["tax_class"] = UNTAXED_CLASS
+    stock = entries.pieces(entry, row)
+    if "tracker" in row.cells or stock is not None:
+        fields["is_counted"] = bool(row.cells.get("tracker", True))
+    if fields.get("is_counted") and row["backorders"].lower() in ("continue", "true"):
+        entry.warn(row.number, "no_backorders")
+    revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
+    return VariantEntry(row.number, line(row["sku"]), options, fields, row.cells.get("variant_picture"), stock, revision)

@@ -1,0 +1,252 @@
+"""Reads WooCommerce's product CSV. WooCommerce translates the header into the shop's language, but not the values.
+
+A simple product has one row. A variable product has a row of its own, and one for each variation. A variation names its
+parent by SKU, or as `id:123`. It takes from the parent what it does not say itself.
+"""
+
+from __future__ import annotations
+
+import html
+import itertools
+import math
+import re
+from typing import Any, Final
+
+from services.contracts.imports import RemarkCode
+from services.contracts.prices import STANDARD_CLASS
+from services.orders.catalogue.transfer import entries
+from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
+from services.orders.catalogue.transfer.shopify import UNTAXED_CLASS
+
+# Our name of each column, and its names in English, Chinese (simplified, traditional), German, French and Spanish.
+COLUMNS: Final = {
+    "id": "ID|编号|代碼|編號",
+    "type": "Type|类型|類型|Typ|Tipo",
+    "sku": "SKU|货号|貨號|Artikelnummer|UGS",
+    "barcode": "GTIN, UPC, EAN, or ISBN|GTIN|EAN|Barcode|条形码|條碼",
+    "name": "Name|名称|名稱|Nom|Nombre|产品名称|商品名称|商品名稱",
+    "published": "Published|已发布|发布|已發佈|已發布|Veröffentlicht|Publié|Publicado",
+    "visibility": "Visibility in catalog|Visibility in catalogue|在列表页可见|目錄的可見度|Sichtbarkeit im Katalog"
+    "|Visibilité dans le catalogue|Visibilidad en el catálogo",
+    "summary": "Short description|简短描述|簡短內容說明|簡短描述|簡短說明|Kurzbeschreibung|Description courte|Descripción corta",
+    "description": "Description|描述|內容說明|Beschreibung|Descripción",
+    "sale_starts": "Date sale price starts|促销开始日期|折扣價開始日期|Datum, an dem Angebotspreis beginnt"
+    "|Date de début de promo|Día en que empieza el precio rebajado",
+    "sale_ends": "Date sale price ends|促销截止日期|促销结束日期|折扣價結束日期|Datum, an dem Angebotspreis endet"
+    "|Date de fin de promo|Día en que termina el precio rebajado",
+    "tax_status": "Tax status|税状态|纳税状态|稅金狀態|Steuerstatus|État de la TVA|Estado del impuesto",
+    "tax_class": "Tax class|税类|稅率類別|Steuerklasse|Classe de TVA|Clase de impuesto",
+    "in_stock": "In stock?|有货？|有庫存？|Vorrätig?|En stock ?|¿En inventario?|¿Existencias?",  # noqa: RUF001
+    "stock": "Stock|库存|庫存|Bestand|Lager|Lagerbestand|Inventario",
+    "backorders": "Backorders allowed?|允许缺货下单|允許無庫存下單嗎|Lieferrückstande erlaubt?"
+    "|Autoriser les commandes de produits en rupture ?|¿Permitir reservas de productos agotados?",
+    "sold_alone": "Sold individually?|单独出售|單獨銷售|Nur einzeln verkaufen?|Vendre individuellement ?"
+    "|¿Vendido individualmente?",
+    "weight": "Weight|重量|Gewicht|Poids|Peso",
+    "sale_price": "Sale price|促销价格|促销价|特價|Angebotspreis|Tarif promo|Precio rebajado",
+    "price": "Regular price|常规售价|常规价格|原价|原價|定價|Regulärer Preis|Tarif régulier|Precio normal|Price|价格|價格",
+    "categories": "Categories|分类|分類|Kategorien|Catégories|Categorías",
+    "tags": "Tags|标签|標籤|Schlagwörter|Étiquettes|Etiquetas",
+    "pictures": "Images|图片|圖片|Bilder|Imágenes",
+    "parent": "Parent|父级|上層|Übergeordnetes Produkt|Superior",
+    "position": "Position|位置|Posición",
+    "brand": "Brands|Brand|品牌|Marken|Marques|Marcas",
+    "option #": "Attribute # name|属性 # 名称|屬性 # 名稱|Attribut # Name|Nom de l'attribut #|Nombre del atributo #",
+    "value #": "Attribute # value(s)|属性 # 值|屬性 # 值|Attribut # Wert(e)|Valeur(s) de l'attribut #"
+    "|Valor(es) del atributo #",
+}
+# WooCommerce writes these columns in the same order in each language. Its newer versions have a barcode after the SKU.
+# A dash is a column that we do not read.
+ORDER: Final = (  # noqa: SIM905
+    "id type sku name published - visibility summary description sale_starts sale_ends tax_status tax_class in_stock "
+    "stock - backorders sold_alone weight - - - - - sale_price price categories tags - pictures - - parent - - - - - "
+    "position"
+).split()
+_UNITS: Final = {"kg": "kg|公斤|千克|кг", "lb": "lbs?|磅", "oz": "oz|盎司", "g": "g|克|公克|г"}  # noqa: RUF001
+_TAX_CLASSES: Final = {"": STANDARD_CLASS, "reduced-rate": "reduced", "zero-rate": UNTAXED_CLASS}
+_NOT_SOLD: Final[dict[str, RemarkCode]] = {
+    "grouped": "grouped_product",
+    "external": "external_product",
+    "subscription": "subscription",
+}
+_COMBINATIONS_MAX: Final = 100  # of a product whose variations take any value. More are no help to anybody
+
+
+def weight_unit(header: str) -> str:
+    """Return the unit in a header such as `Weight (lbs)`. It is a key of `entries.GRAMS`."""
+    return next((unit for unit, names in _UNITS.items() if re.search(rf"\b({names})\b", header.lower())), "kg")
+
+
+def is_variation(row: Row) -> bool:
+    return "variation" in row["type"].lower() or (bool(row["parent"]) and not row["type"])
+
+
+def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
+    """Return the product that these rows describe. `today` is a date such as 2026-01-31."""
+    entry = Entry([row.number for row in rows])
+    parent = next((row for row in rows if not is_variation(row)), None)
+    if parent is None:
+        entry.refuse_all(Refused("no_parent", rows[0]["parent"]))
+        return entry
+    for word, code in _NOT_SOLD.items():
+        if word in parent["type"].lower():
+            entry.refuse_all(Refused(code, parent["name"]))
+            return entry
+    _describe(entry, parent)
+    variations = sorted((row for row in rows if row is not parent), key=_position)
+    chosen = [_attributes(row) for row in variations]
+    offered = {name: entries.names(values) for name, values in _attributes(parent).items()}
+    entry.options = tuple(dict.fromkeys(name for one in chosen for name in one if one[name] or offered.get(name)))
+    for row, values in zip(variations or [parent], chosen or [{}], strict=True):
+        try:
+            variant = _variant(entry, row, parent, currency, unit, today)
+        except Refused as refused:
+            entry.refuse(row.number, refused)
+        else:
+            variant.options = tuple(entries.unescaped(values.get(name, "")) for name in entry.options)
+            entry.variants.append(variant)
+    _share_stock(entry, parent, variations)
+    _fill_any(entry, offered)
+    return entry
+
+
+def _describe(entry: Entry, row: Row) -> None:
+    entry.foreign_id = row["id"] or f"{row['sku']} {row['twin']}"
+    entry.fields = given(row, name=_name, tags=lambda cell: entries.names(_name(cell)))
+    if "brand" in row.cells:
+        entry.fields["brand"] = ", ".join(path[-1] for path in entries.paths(_name(row["brand"])))
+    if "summary" in row.cells or "description" in row.cells:
+        entry.fields["description"] = "\n".join(map(_paragraphs, filter(None, [row["summary"], row["description"]])))
+    if "published" in row.cells:
+        entry.fields["is_active"] = is_yes(row["published"]) and row["published"] != "2"  # 2 waits for a review
+    if row["visibility"] == "hidden":
+        entry.fields["is_active"] = False
+        entry.warn(row.number, "hidden_product")
+    if "categories" in row.cells:
+        entry.categories = [tuple(map(_name, path)) for path in entries.paths(row["categories"])]
+    if "pictures" in row.cells:
+        entry.pictures = dict.fromkeys(_pictures(row), row.number)
+
+
+def _name(cell: str) -> str:
+    """Return a name as people read it. WordPress stores `&` as `&amp;`."""
+    return line(re.sub(r"&#?\w+;", lambda found: html.unescape(found[0]), cell))
+
+
+def _paragraphs(cell: str) -> str:
+    """Return a description as HTML. WordPress makes the paragraphs only when it shows the text."""
+    text = re.sub(r"(?:\r?\n)?(?<!\\)\\n|\r\n", "\n", cell).replace("\\\\n", "\\n")
+    blocks = [block.strip() for block in text.split("\n\n") if block.strip()]
+    has_layout = re.compile(r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE).search
+    return "\n".join(one if has_layout(one) else "<p>" + one.replace("\n", "<br>") + "</p>" for one in blocks)
+
+
+def _pictures(row: Row) -> list[str]:
+    """Return the addresses or file names in a row. An address may have commas of its own."""
+    separator = r",\s+|,(?=https?://)" if "://" in row["pictures"] else ","
+    return [entries.unescaped(part) for part in re.split(rf"(?<!\\)(?:{separator})", row["pictures"]) if part.strip()]
+
+
+def _position(row: Row) -> int:
+    return int(row["position"][:9]) if row["position"].isdecimal() else 0
+
+
+def _attributes(row: Row) -> dict[str, str]:
+    named = (name for name, cell in row.cells.items() if cell and name.startswith("option "))
+    return {_name(row[name]): _name(row[name.replace("option", "value")]) for name in named}
+
+
+def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
+    """Raises `Refused`."""
+    fields: dict[str, Any] = given(row, barcode=line) | _prices(entry, row, currency, today)
+    if "weight" in row.cells:
+        fields["weight_g"] = entries.grams(entry, row if row["weight"] else parent, unit)
+    if "tax_class" in row.cells:
+        name = parent["tax_class"] if row["tax_class"] == "parent" else row["tax_class"]
+        fields["tax_class"] = _TAX_CLASSES.get(name, name)
+    if parent["tax_status"] in ("none", "shipping"):
+        fields["tax_class"] = UNTAXED_CLASS
+    if parent["sold_alone"] == "1":
+        fields["customer_limit"] = 1
+    if row is not parent and "published" in row.cells:  # the variations of a draft have -1 as well
+        fields["is_active"] = is_yes(row["published"]) or row["published"] == "-1"
+    stock = None if row["stock"] == "parent" else entries.pieces(entry, row)
+    if stock is None and not is_yes(row["in_stock"]):
+        stock = 0
+    if "stock" in row.cells or "in_stock" in row.cells:
+        fields["is_counted"] = stock is not None
+    if stock is not None and row["backorders"] in ("1", "notify"):
+        entry.warn(row.number, "no_backorders")
+    if "downloadable" in row["type"]:
+        entry.warn(row.number, "no_downloads")
+    picture = next(iter(_pictures(row)), "") if row is not parent and "pictures" in row.cells else None
+    return VariantEntry(row.number, line(row["sku"]), (), fields, picture, stock)
+
+
+def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]:
+    """Return the prices that are valid today. Raises `Refused`."""
+    if not row["price"] and not row["sale_price"]:
+        return {}
+    regular, sale = (entries.amount(entry, row, column, currency) for column in ("price", "sale_price"))
+    starts, ends = _date(row["sale_starts"]), _date(row["sale_ends"])
+    has_sale = bool(row["sale_price"]) and (not row["price"] or (sale < regular and today <= (ends or today)))
+    if has_sale and (ends or starts > today):
+        entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")
+    if has_sale and (starts <= today or not row["price"]):
+        return {"price": sale, "former_price": regular, "currency": currency}
+    return {"price": regular, "former_price": 0, "currency": currency}
+
+
+def _date(cell: str) -> str:
+    """Return a date as 2026-01-31, or an empty text. A spreadsheet may have rewritten it."""
+    found = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", cell)
+    if found is None:
+        return ""
+    year, month, day = int(found[1]), int(found[3]), int(found[4])
+    if len(found[1]) < 4:
+        year, day = day % 100 + 2000, year
+        if found[2] == "/" and day <= 12:  # the month comes first in the United States
+            month, day = day, month
+    return f"{year:04}-{month:02}-{day:02}"
+
+
+def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
+    """Divide the stock of a parent among the variations that have none of their own. So no piece is sold twice."""
+    sharing = [variant for variant in entry.variants if variant.stock is None]
+    if not (variations and sharing and parent["stock"]):
+        return
+    try:
+        each, left = divmod(entries.pieces(entry, parent) or 0, len(sharing))
+    except Refused as refused:
+        entry.refuse_all(refused)
+        return
+    entry.warn(parent.number, "shared_stock", parent["stock"])
+    for at, variant in enumerate(sharing):
+        variant.stock, variant.fields["is_counted"] = each + (at < left), True
+
+
+def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
+    """Replace each variation that takes any value of an option. If its stock is not counted, it becomes a variant for
+    each value, and the first one keeps the SKU. Otherwise it stays one variant, whose value lists them all."""
+    choices = [
+        [(value,) if value else offered.get(name, ()) for name, value in zip(entry.options, one.options, strict=True)]
+        for one in entry.variants
+    ]
+    is_few = sum(math.prod(map(len, one)) for one in choices) <= _COMBINATIONS_MAX
+    taken, filled = {one.options for one in entry.variants}, []
+    for one, values in zip(entry.variants, choices, strict=True):
+        free = [options for options in itertools.product(*values) if options not in taken] if is_few else []
+        if all(one.options):
+            filled.append(one)
+        elif one.stock is None and free:
+            entry.warn(one.row, "any_value", one.sku)
+            taken.update(free)
+            for at, options in enumerate(free):
+                added = [value for value, own in zip(options, one.options, strict=True) if not own]
+                sku = "-".join([one.sku, *added]) if at and one.sku else one.sku
+                filled.append(VariantEntry(one.row, sku, options, one.fields, one.picture))
+        else:
+            entry.warn(one.row, "any_value_kept", one.sku)
+            one.options = tuple(", ".join(some) for some in values)
+            filled.append(one)
+    entry.variants = filled
