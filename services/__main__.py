@@ -16,6 +16,8 @@ _COMMANDS: Final = {
     "worker": ("orders", "worker"),
     **{name: ("users", name) for name in ("create-staff", "rotate-keys")},
     **{name: ("tools", name) for name in ("access", "audit", "check-provider", "reconcile-credit")},
+    "import": ("tools", "import_products"),
+    "export": ("tools", "export_products"),
     **{name: ("tools", name) for name in ("demo", "flash-sale", "sandbox-psp", "seed", "shoppers")},
 }
 

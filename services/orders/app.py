@@ -24,6 +24,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.pictures import Pictures
 from services.orders.catalogue.search import ProductSearch
+from services.orders.catalogue.transfer.api import TransferApi
 from services.orders.checkout.api import CartApi
 from services.orders.checkout.bodies import Quotes
 from services.orders.checkout.carts import Carts
@@ -127,6 +128,7 @@ def create_app(
     api.add(ProductApi(store, catalogue, pictures), tag="Products")
     api.add(CategoryApi(catalogue.categories), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
+    api.add(TransferApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)

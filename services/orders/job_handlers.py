@@ -29,6 +29,7 @@ from kvstore import Again, Job, JobRun, Park
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
+from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
 from services.orders.invoices.records import ISSUE_JOB
@@ -132,6 +133,7 @@ class OrderJobs:
             RECONCILE_JOB: partial(reconcile_page, store),
             ISSUE_JOB: partial(issue_documents, store),
             FORGET_BUYER: partial(forget_buyer, store),
+            IMPORT_JOB: Imports(store).run,
             CHANGES_JOB: self.do_changes,
             FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
         }

@@ -125,18 +125,19 @@ def allowance_option(default_kib: int) -> Callable[[F], F]:
     )
 
 
-def webhook_network_option(command: F) -> F:
-    def parsed(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[object, ...]:
-        try:
-            return tuple(map(ip_network, texts))
-        except ValueError as error:
-            raise click.BadParameter(f"{error}. Give an address, or a network such as 10.1.0.0/16") from None
+def parsed_networks(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[object, ...]:
+    try:
+        return tuple(map(ip_network, texts))
+    except ValueError as error:
+        raise click.BadParameter(f"{error}. Give an address, or a network such as 10.1.0.0/16") from None
 
+
+def webhook_network_option(command: F) -> F:
     return click.option(
         "--webhook-network",
         "webhook_networks",
         multiple=True,
-        callback=parsed,
+        callback=parsed_networks,
         help="An internal address or network to which subscriptions may send webhooks, such as 10.1.0.0/16. May be"
         " repeated. Without it, webhooks go only to public addresses.",
     )(command)

@@ -69,6 +69,8 @@ PROBLEMS: dict[str, Kind] = {
     "idempotency_key_reused": Kind(422, "This Idempotency-Key was used for another request"),
     # products, stock, orders
     "unknown_product": Kind(422, "There is no such product"),
+    "invalid_file": Kind(422, "The file cannot be read as a list of products"),
+    "import_running": Kind(409, "Another import is running"),
     "invalid_picture": Kind(422, "The file cannot be used as a picture"),
     "product_unavailable": Kind(409, "This product is not for sale"),
     "product_changed": Kind(409, "The product has changed"),

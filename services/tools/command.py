@@ -15,6 +15,7 @@ from services.shared.command_line import (
     INSECURE_HELP,
     Command,
     endpoints_option,
+    parsed_networks,
     users_endpoints_option,
 )
 from services.shared.local_shop import ORDERS_URL, SANDBOX_PORT, SANDBOX_URL, USERS_URL
@@ -213,6 +214,55 @@ def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: 
     uvloop.run(
         run_seed(endpoints, users_endpoints or endpoints, products, users, seed, secret("SEED_PASSWORD"), as_json)
     )
+
+
+@main.command("import")
+@endpoints_option("orders")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only report what would happen.")
+@click.option(
+    "--currency", default="", show_default="that of the shop's shipping or products, or EUR",
+    help="The currency of the prices, unless the file names one.",
+)  # fmt: skip
+@click.option("--encoding", default="", show_default="found from the file", help="Such as shift_jis or cp1251.")
+@click.option(
+    "--pictures", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
+    help="Look for each picture in this folder first, by the name of its file.",
+)  # fmt: skip
+@click.option(
+    "--picture-network", "picture_networks", multiple=True, callback=parsed_networks,
+    help="An internal address or network from which pictures may come, such as 10.1.0.0/16. May be repeated.",
+)  # fmt: skip
+@click.option("--json", "as_json", is_flag=True, help="Print each remark as a line of JSON, and then the counts.")
+def import_products(endpoints: str, file: Path, **options: Any) -> None:
+    """Import products from a CSV file of Shopify, of WooCommerce, or of this shop.
+
+    The shop may be in use meanwhile. You can run the command again: it doubles nothing, and keeps stock that orders
+    have changed. Each refused row is printed with its reason, and the other rows are imported.
+
+    Exit codes: 0 the whole file was read, also if rows were refused; 1 the import failed or broke off.
+    """
+    from services.tools.transfer import run_import
+
+    try:
+        "".encode(options["encoding"] or "utf-8")
+    except LookupError:
+        raise click.UsageError(f"there is no encoding {options['encoding']}") from None
+    uvloop.run(run_import(endpoints, file, **options))
+
+
+@main.command("export")
+@endpoints_option("orders")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--pictures", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
+    help="Also write the pictures into this folder. Another shop needs them for its import.",
+)  # fmt: skip
+def export_products(endpoints: str, file: Path, pictures: Path | None) -> None:
+    """Export all products as a CSV file, which `import` can read."""
+    from services.tools.transfer import run_export
+
+    uvloop.run(run_export(endpoints, file, pictures))
 
 
 @main.command()

@@ -84,6 +84,11 @@ def picture_of(image: Image.Image) -> Picture:
     """Return the picture of an image in the mode RGB. A small image is not enlarged. Raises `Problem`
     `invalid_picture`."""
     files = {size: _encoded(_fitted(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
+    return picture_of_files(files)
+
+
+def picture_of_files(files: dict[Size, bytes]) -> Picture:
+    """Return the picture with these files, the small one first."""
     return Picture(hashlib.blake2b(b"".join(files.values()), digest_size=8).hexdigest(), files)
 
 

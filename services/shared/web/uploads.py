@@ -19,8 +19,9 @@ from msgspec import Struct
 from services.shared.problems import Problem
 from services.shared.web.bodies import media_type, refuse_compressed
 
-# For each endpoint of a process. Each body is in memory until its handler ends: 64 MiB if they have 8 MiB each.
+# For each endpoint of a process. Each body is in memory until its handler ends. If they may be large, there are fewer.
 UPLOADS_MAX: Final = 8
+_ALL_BYTES_MAX: Final = 64 * 2**20
 UPLOAD_TIMEOUT_S: Final = 60.0  # enough for 8 MiB at a little more than 1 Mbit/s
 ANY_BYTES: Final = "application/octet-stream"
 
@@ -71,8 +72,8 @@ class UploadReader:
             raise Problem("unsupported_media_type", f"Send the file itself, with one of these types: {allowed}")
         refuse_compressed(request)
         self._check_size(request.content_length or 0)
-        if len(self._reading) >= UPLOADS_MAX:
-            raise Problem("overloaded", f"{UPLOADS_MAX} uploads are in progress; try again in a moment")
+        if len(self._reading) >= min(UPLOADS_MAX, max(1, _ALL_BYTES_MAX // self._upload.bytes_max)):
+            raise Problem("overloaded", f"{len(self._reading)} uploads are in progress; try again in a moment")
         self._reading.add(id(request))
         body = bytearray()
         try:

@@ -101,7 +101,7 @@ def is_yes(cell: str) -> bool:
 
 def line(cell: str) -> str:
     """Return a cell as one line of text."""
-    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+", " ", cell).strip()
+    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffe\uffff]+", " ", cell).strip()
 
 
 def parts(cell: str, separator: str = ",") -> list[str]:

@@ -196,7 +196,7 @@ class Imports:
         if found is not None and str(found.id) == job.job.subject and found.is_running:
             for prefix in (_FILES, _REMARKS):  # of earlier imports, and of uploads that broke off
                 await self._delete(prefix, _keys_of(prefix, found.id), kvstore.unchanged(LATEST, revision))
-            starter = await self._personal.decode(found.starter, Starter)
+            starter = await self._personal.decode(Starter, found.starter)
             run = _Run(self._store, found, revision, msgspec.json.decode(starter.request, type=StaffRequest))
             try:
                 await run.to_the_end()

@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 from services.contracts.catalogue import PICTURES_MAX, VARIANTS_MAX
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, input_of
 from services.orders.catalogue.records import Product
-from services.orders.catalogue.transfer.entries import Entry, Refused, VariantEntry
+from services.orders.catalogue.transfer.entries import Entry, Refused, VariantEntry, line
 from services.orders.catalogue.transfer.picture_sources import hash_in
 from services.orders.catalogue.transfer.product_file import made_up_sku
 
@@ -26,10 +26,11 @@ _SOURCE_CHARS_MAX: Final = 500  # so 250 pictures leave room in the product's re
 
 
 class Merged(Struct):
-    """The product to write, and the entry of each of its SKUs that the file has."""
+    """The product to write, and the entry of each of its SKUs that the file has. `held` are its SKUs before."""
 
     given: ProductInput
     variants: dict[str, VariantEntry]
+    held: set[str]
 
 
 def merged(entry: Entry, before: Product | None, taken: Container[str], category_ids: list[int] | None) -> Merged:
@@ -37,7 +38,7 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
     `entry`. Raises `Refused` if no row can be imported."""
     old = input_of(before) if before is not None else None
     variants = {one.sku: asdict(one) for one in old.variants} if old else {}
-    old_names = old.options if old else ()
+    old_names, held = old.options if old else (), set(variants)
     for fields in variants.values():
         fields["options"] = dict(zip(old_names, fields["options"], strict=True))
     in_file = {one.sku for one in entry.variants if not one.is_repeated}
@@ -61,6 +62,8 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
             sku = one.sku if has_own else alike or made_up_sku(entry, one)
             if not has_own:
                 entry.warn(one.row, "repeated_sku" if one.sku else "missing_sku", sku)
+            elif alike and sku in variants:
+                raise Refused("repeated_variant", ", ".join(one.options))
             elif alike:  # the stock and the orders of that variant have its SKU
                 entry.warn(one.row, "sku_kept", sku := alike)
             if one.fields.get("currency", currency) != currency:
@@ -93,7 +96,8 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
         fields["category_ids"] = category_ids
     if not any(one["price"] or one.get("is_active", True) for one in listed):
         fields["is_active"] = False
-    return Merged(msgspec.convert(_valid(entry, entry.rows[0], fields, ProductInput), ProductInput), imported)
+    given = msgspec.convert(_valid(entry, entry.rows[0], fields, ProductInput), ProductInput)
+    return Merged(given, imported, held)
 
 
 def _option_names(entry: Entry) -> tuple[str, ...]:
@@ -142,10 +146,15 @@ def sources_of(entry: Entry) -> dict[str, int]:
     return dict(list((entry.pictures | own).items())[:PICTURES_MAX])
 
 
+def stored_source(source: str) -> str:
+    """Return what a product remembers of the address or file name of a picture."""
+    return line(source)[-_SOURCE_CHARS_MAX:]
+
+
 def known_pictures(entry: Entry, given: ProductInput) -> dict[str, str]:
     """Return the hashes of those pictures of an entry that the product has already."""
     hashes = {name: one.hash for one in given.pictures or () for name in (one.source, one.hash) if name}
-    found = {one: hashes.get(hash_in(one)) or hashes.get(one[-_SOURCE_CHARS_MAX:]) for one in sources_of(entry)}
+    found = {one: hashes.get(hash_in(one)) or hashes.get(stored_source(one)) for one in sources_of(entry)}
     return {source: known for source, known in found.items() if known}
 
 
@@ -154,7 +163,7 @@ def with_pictures(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> P
     old = {one.hash: one for one in product.given.pictures or ()}
     first: dict[str, PictureInput] = {}
     for source in filter(hashes.__contains__, sources_of(entry)):
-        picture = old.get(hashes[source]) or PictureInput(hashes[source], source=source[-_SOURCE_CHARS_MAX:])
+        picture = old.get(hashes[source]) or PictureInput(hashes[source], source=stored_source(source))
         first.setdefault(picture.hash, replace(picture, alt=entry.alt_texts.get(source, picture.alt)))
     named = {sku: hashes.get(one.picture or "") for sku, one in product.variants.items()}
     variants = tuple(replace(one, picture=named.get(one.sku) or one.picture) for one in product.given.variants)

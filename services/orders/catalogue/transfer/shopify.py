@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from services.contracts.catalogue import TEXT_CHARS_MAX
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.transfer import entries
@@ -51,6 +50,7 @@ COLUMNS: Final = {
     "is_active": "Variant For Sale",
     "stock_revision": "Variant Stock Revision",
 }
+_ALT_CHARS_MAX: Final = 512  # of the text that describes a picture
 _DEFAULT_VALUES: Final = ("default title", "default", "")
 
 
@@ -69,10 +69,12 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
         ordered = sorted(rows, key=lambda row: int(row["position"][:9]) if row["position"].isdecimal() else 10**9)
         entry.pictures = {row["picture"]: row.number for row in ordered if row["picture"]}
         if "alt" in first.cells:
-            entry.alt_texts = {row["picture"]: line(row["alt"])[:TEXT_CHARS_MAX] for row in rows}
+            entry.alt_texts = {row["picture"]: line(row["alt"])[:_ALT_CHARS_MAX] for row in rows}
     places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
+    if "currency" in first.cells:  # our own products may have an option for which no variant has a value
+        places = sorted({*places, *(int(name[7:]) for name in first.cells if name.startswith("option ") and first[name])})
     sold = [row for row in rows if row["sku"] or row["price"] or any(row[f"value {at}"] for at in places)] or [first]
-    if len(sold) == 1 and first["option 1"].lower() in ("title", "") and sold[0]["value 1"].lower() in _DEFAULT_VALUES:
+    if places[:1] == [1] and len(sold) == 1 and first["option 1"].lower() in ("title", "") and sold[0]["value 1"].lower() in _DEFAULT_VALUES:
         places = places[1:]
     entry.options = tuple(line(first[f"option {at}"]) or f"Option {at}" for at in places)
     for row in sold:

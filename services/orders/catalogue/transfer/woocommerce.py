@@ -11,6 +11,9 @@ import itertools
 import math
 import re
 from typing import Any, Final
+from urllib.parse import unquote
+
+from anyascii import anyascii
 
 from services.contracts.imports import RemarkCode
 from services.contracts.prices import STANDARD_CLASS
@@ -163,7 +166,7 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         fields["weight_g"] = entries.grams(entry, row if row["weight"] else parent, unit)
     if "tax_class" in row.cells:
         name = parent["tax_class"] if row["tax_class"] == "parent" else row["tax_class"]
-        fields["tax_class"] = _TAX_CLASSES.get(name, name)
+        fields["tax_class"] = _TAX_CLASSES.get(name) or _tax_class(name)
     if parent["tax_status"] in ("none", "shipping"):
         fields["tax_class"] = UNTAXED_CLASS
     if parent["sold_alone"] == "1":
@@ -181,6 +184,11 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         entry.warn(row.number, "no_downloads")
     picture = next(iter(_pictures(row)), "") if row is not parent and "pictures" in row.cells else None
     return VariantEntry(row.number, line(row["sku"]), (), fields, picture, stock)
+
+
+def _tax_class(name: str) -> str:
+    """Return the name of a class in small Latin letters. WordPress writes other scripts as `%e9%9b%b6`."""
+    return "-".join(re.findall("[a-z0-9]+", anyascii(unquote(name)).lower()))[:32].strip("-") or STANDARD_CLASS
 
 
 def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]:

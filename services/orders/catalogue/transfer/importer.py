@@ -1,0 +1,320 @@
+"""Writes the products of a file into the catalogue.
+
+**Whole products.** One transaction writes a product with all its variants and their stock. Its pictures follow, one by
+one. So an import may be killed at any moment, and the next one adds what is missing.
+
+**Finding a product again.** It is found by its handle. If the file has no handles, it is found by its SKUs. If staff
+have changed the handle, it is found by its SKUs and its name.
+
+**Stock.** The number in a file is set only if nobody has changed the stock since the last import set it, or since the
+export that the file comes from. The transaction compares this, so no order slips in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Iterator
+from typing import BinaryIO, Final
+
+import msgspec
+from msgspec import Struct, field
+from msgspec.structs import astuple, replace
+
+import kvstore
+from services.contracts.catalogue import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
+from services.contracts.imports import Counts, Remark, RemarkCode
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.catalogue.descriptions import clean_html
+from services.orders.catalogue.inputs import Handle, Label, handle_from, input_of
+from services.orders.catalogue.pictures import Pictures
+from services.orders.catalogue.records import adjustments_of, decode_adjustment, decode_item, handle_key, item_key, on_hand_key
+from services.orders.catalogue.transfer.entries import Entry, Refused
+from services.orders.catalogue.transfer.merging import Merged, known_pictures, merged, sources_of, stored_source, with_pictures
+from services.orders.catalogue.transfer.picture_sources import PictureSources
+from services.orders.catalogue.transfer.product_file import ProductFile, made_up_sku
+from services.orders.catalogue.writes import ProductWrite, StoredProduct
+from services.orders.prices.records import TABLES_KEY, decode_tables
+from services.shared.problems import Problem
+from services.shared.store.audit_log import StaffRequest
+from services.shared.store.ids import timestamp
+from services.shared.store.records import read_keys, read_ranges, revision_of
+
+REASON: Final = "Import"  # of an adjustment of the stock
+# A batch ends at either number. Its products are written at the same time, and orders wait behind no more than these.
+_BATCH_PRODUCTS: Final = 32
+_BATCH_ROWS: Final = 500
+_SKUS_READ_MAX: Final = 1000  # of one product, which cannot have so many. They fit into one request
+_SHOWN_MAX: Final = 10  # remarks of each code in a `Report`
+_NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
+_CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
+_REFUSALS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
+
+
+class Batch(Struct, frozen=True):
+    """Some products that are imported. `place` is that of the last one in the file."""
+
+    place: int
+    counts: Counts
+    remarks: list[Remark]
+
+
+class Report(Struct, frozen=True):
+    """What an import has done so far. It keeps the first remarks of each code, and counts the others."""
+
+    counts: Counts = field(default_factory=Counts)
+    remarks: list[Remark] = []
+    more_remarks: dict[str, int] = {}
+
+    def after(self, batch: Batch) -> Report:
+        """Return the report with one more batch."""
+        counts = Counts(*map(sum, zip(astuple(self.counts), astuple(batch.counts), strict=True)))
+        remarks, more, seen = list(self.remarks), Counter(self.more_remarks), Counter(one.code for one in self.remarks)
+        for remark in batch.remarks:
+            seen[remark.code] += 1
+            if seen[remark.code] <= _SHOWN_MAX:
+                remarks.append(remark)
+            else:
+                more[remark.code] += 1
+        return Report(replace(counts, rows=batch.counts.rows), remarks, dict(more))
+
+
+async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str = "") -> ProductFile:
+    """Read a file in a thread. The caller has to close the result. Raises `Problem` `invalid_file`."""
+    return await asyncio.to_thread(ProductFile, content, currency, timestamp(at_ms)[:10], encoding)
+
+
+class Importer:
+    """One import. `by` is None for a command of the operator. A dry run writes nothing, and fetches no picture.
+    `began_ms` tells which products an earlier attempt at the same import has created."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        sources: PictureSources,
+        by: StaffRequest | None,
+        began_ms: int,
+        *,
+        is_dry_run: bool = False,
+    ) -> None:
+        self._store = store
+        self._catalogue = Catalogue(store)
+        self._pictures = Pictures(store, self._catalogue)
+        self._sources = sources
+        self._by = by
+        self._began_ms = began_ms
+        self._is_dry_run = is_dry_run
+        self._tax_classes: set[str] = set()  # empty if the shop has no taxes
+        self._categories: dict[tuple[str, ...], int] = {}  # of one batch
+
+    async def batches(self, file: ProductFile, after: int = 0) -> AsyncGenerator[Batch, None]:
+        """Import the products behind the place `after`, and yield each batch when it is written. Raises `KvError`, and
+        `Problem` `invalid_token` if the session of the member of staff has ended."""
+        if tables := await self._store.get(TABLES_KEY):
+            self._tax_classes = {rate.tax_class for rate in decode_tables(tables.value).tax_rates}
+        if not after:
+            unread = file.unread_columns
+            remarks = [Remark.of(1, "unread_columns", ", ".join(unread), is_refusal=False)] if unread else []
+            yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks)
+        places = file.entries(after)
+        while some := _next_batch(places):
+            counts, remarks = Counts(rows=file.rows), []
+            self._categories.clear()
+            turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+            tasks = [asyncio.create_task(self._import(entry, counts, turns)) for _, entry in some]
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+            for _, entry in some:
+                refused = {one.row for one in entry.remarks if one.is_refusal}
+                own = [one for one in dict.fromkeys(entry.remarks) if one.is_refusal or one.row not in refused]
+                remarks += sorted(own, key=lambda one: one.row)
+                counts.rows_done += len(entry.rows)
+                counts.rows_refused += len(refused)
+                counts.warnings += sum(not one.is_refusal for one in own)
+            yield Batch(some[-1][0], counts, remarks)
+
+    async def _import(self, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]) -> None:
+        """Import one product, and count it. Entries that name the same product take `turns`."""
+        if not entry.variants:
+            return
+        try:
+            product, write = await self._write(entry, turns)
+        except Refused as refused:
+            entry.refuse_all(refused)
+            return
+        has_new_pictures = await self._add_pictures(entry, product, write.product.id)
+        if not write.revision or (not write.operations and write.product.created_ms > self._began_ms):
+            counts.created += 1
+        elif write.operations or has_new_pictures:
+            counts.updated += 1
+        else:
+            counts.unchanged += 1
+
+    async def _write(self, entry: Entry, turns: dict[int, asyncio.Lock]) -> tuple[Merged, ProductWrite]:
+        """Write a product without its new pictures. Raises `Refused`."""
+        self._clean(entry)
+        category_ids, remarks = await self._category_ids(entry), entry.remarks
+        for _ in range(PUT_ATTEMPTS):
+            entry.remarks = list(remarks)
+            product_id, taken = await self._find(entry)
+            try:
+                async with turns[product_id] if product_id else asyncio.Lock():
+                    before = await self._catalogue.product(product_id) if product_id else None
+                    product, write = await self._prepare(entry, before, taken, category_ids)
+                    if not self._is_dry_run:
+                        await self._catalogue.commit(write, self._by)
+                    return product, write
+            except Problem as problem:
+                if problem.code in _REFUSALS or problem.code == "stock_too_large":
+                    raise Refused(_REFUSALS.get(problem.code, "invalid_value"), entry.fields.get("name", "")) from None
+                if problem.code not in _CHANGED_MEANWHILE:
+                    raise
+        raise Refused("contended")
+
+    async def _prepare(
+        self, entry: Entry, before: StoredProduct | None, taken: set[str], category_ids: list[int] | None
+    ) -> tuple[Merged, ProductWrite]:
+        product = merged(entry, before.product if before else None, taken, category_ids)
+        given = with_pictures(entry, product, known_pictures(entry, product.given))
+        if before is None:
+            given = replace(given, handle=entry.handle)
+        elif not entry.handle and given.name != before.product.name:
+            entry.warn(entry.rows[0], "renamed", before.product.name)
+        for variant in given.variants:
+            if self._tax_classes and variant.tax_class not in self._tax_classes and variant.sku in product.variants:
+                entry.warn(product.variants[variant.sku].row, "no_tax_rate", variant.tax_class)
+        stock, compare = await self._stock_changes(entry, product)
+        write = await self._catalogue.prepare(given, before, self._by, stock=stock, reason=REASON)
+        write.compare.extend(compare)
+        return product, write
+
+    @staticmethod
+    def _clean(entry: Entry) -> None:
+        """Make the handle fit for addresses, and clean the description before its length is checked."""
+        if not _is_valid(entry.handle, Handle):
+            entry.handle = handle_from(entry.handle)
+        if text := entry.fields.get("description"):
+            try:
+                entry.fields["description"] = clean_html(text)
+            except Problem:
+                entry.warn(entry.rows[0], "value_left_out", entry.fields.pop("description"))
+            else:
+                if found := _NOT_KEPT.search(text):
+                    entry.warn(entry.rows[0], "description_cleaned", f"{found[0]}>")
+
+    async def _category_ids(self, entry: Entry) -> list[int] | None:
+        """Return the ids of an entry's categories, and create those that are missing."""
+        if entry.categories is None:
+            return None
+        ids: list[int] = []
+        for path in dict.fromkeys(entry.categories):
+            try:
+                if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(_is_valid(name, Label) for name in path):
+                    raise Problem("too_many_categories", "The product cannot have this category")
+                if path not in self._categories:
+                    found = (await self._catalogue.categories.tree()).find(path)
+                    if found is None and not self._is_dry_run:
+                        found = await self._catalogue.categories.ensure(path, self._by)
+                    self._categories[path] = found or 1  # in a dry run, an id that no category has
+                ids.append(self._categories[path])
+            except Problem as problem:
+                if problem.code not in ("too_many_categories", "contended"):
+                    raise
+                entry.warn(entry.rows[0], "value_left_out", " > ".join(path))
+        return ids
+
+    async def _find(self, entry: Entry) -> tuple[int, set[str]]:
+        """Return the id of an entry's product, or 0 if it is new. Also return those of its SKUs that others have."""
+        skus = [one.sku if one.sku and not one.is_repeated else made_up_sku(entry, one) for one in entry.variants]
+        keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
+        by_handle, *records = await read_keys(self._store, [handle_key(entry.handle), *keys])
+        items = [item for item in (decode_item(one.value) for one in records if one is not None) if not item.is_removed]
+        product_id = int(by_handle.value) if by_handle is not None else 0
+        if not product_id and items:
+            owner = await self._catalogue.product(items[0].product_id) if entry.handle else None
+            if owner is None or entry.fields.get("name") in (None, "", owner.product.name):
+                product_id = items[0].product_id
+        return product_id, {item.sku for item in items if item.product_id != product_id}
+
+    async def _stock_changes(self, entry: Entry, product: Merged) -> tuple[dict[str, int], list[kvstore.Compare]]:
+        """Return what to add to the stock, by SKU, and comparisons that hold while this stock stays as it is."""
+        wanted = {sku: one.stock for sku, one in product.variants.items() if one.stock is not None}
+        records = dict(zip(wanted, await read_keys(self._store, map(on_hand_key, wanted)), strict=True))
+        other = {sku: record for sku, record in records.items() if record and int(record.value) != wanted[sku]}
+        prefixes = map(adjustments_of, other)
+        newest = await read_ranges(self._store, [kvstore.Range(one, kvstore.prefix_end(one), limit=1) for one in prefixes])
+        for (sku, record), found in zip(other.items(), newest, strict=True):
+            is_imported = any(
+                one.mod_revision == record.mod_revision and decode_adjustment(one.value).reason == REASON for one in found
+            )
+            if not is_imported and record.mod_revision != product.variants[sku].stock_revision:
+                entry.warn(product.variants[sku].row, "stock_kept", record.value.decode())
+                del wanted[sku]
+        deltas = {sku: count - int(had.value if (had := records[sku]) else 0) for sku, count in wanted.items()}
+        deltas = {sku: delta for sku, delta in deltas.items() if delta}
+        # A new SKU has no stock yet, and the write compares that it is new. So it needs no room in the transaction.
+        compared = [sku for sku in deltas if records[sku] is not None or sku in product.held]
+        return deltas, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
+
+    async def _add_pictures(self, entry: Entry, product: Merged, product_id: int) -> bool:
+        """Add the pictures that the product lacks. Return whether it has got any."""
+        hashes, added = known_pictures(entry, product.given), False
+
+        async def put_in_order() -> ProductWrite:
+            before = await self._catalogue.product(product_id)
+            assert before is not None, "products are never deleted"
+            given = input_of(before.product)
+            held = {one.hash for one in given.pictures or ()}
+            shown = {source: one for source, one in hashes.items() if one in held}
+            given = with_pictures(entry, replace(product, given=given), shown)
+            return await self._catalogue.prepare(given, before, self._by)
+
+        for source, row in sources_of(entry).items():
+            try:
+                if source not in hashes and self._is_dry_run:
+                    self._sources.check(source)
+                elif source not in hashes:
+                    picture = await self._sources.get(source)
+                    await self._pictures.add(product_id, picture, self._by, source=stored_source(source))
+                    hashes[source], added = picture.hash, True
+            except Refused as refused:
+                entry.warn(row, refused.code, refused.value)
+            except Problem as problem:
+                _warn_of(problem, entry, row, source)
+        if added:
+            try:
+                added = (await self._catalogue.change(put_in_order, self._by)).product.updated_ms > self._began_ms
+            except Problem as problem:
+                _warn_of(problem, entry, entry.rows[0], "")
+        return added
+
+
+def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
+    """Add a warning that a picture was not written. Raises the problem if the product is not its cause."""
+    if problem.code not in ("contended", "product_too_large"):
+        raise problem
+    entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
+
+
+def _is_valid(value: str, kind: object) -> bool:
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _next_batch(places: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
+    some, rows = [], 0
+    for place, entry in places:
+        some.append((place, entry))
+        rows += len(entry.rows)
+        if len(some) >= _BATCH_PRODUCTS or rows >= _BATCH_ROWS:
+            break
+    return some

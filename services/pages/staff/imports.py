@@ -1,0 +1,79 @@
+"""The back office's import and export of products. While a worker imports, the browser loads the page again by itself."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.imports import FILE_BYTES_MAX, REASONS, ImportBody, ImportState, Remark, RemarkCode
+from services.pages.backend import Refusal
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.staff.product import usual_currency
+from services.pages.visit import Visit
+
+_REFRESH_S: Final = 2
+
+
+async def show_import(visit: Visit) -> View | web.Response:
+    latest = await visit.orders.find("/v1/imports/latest", ImportBody)
+    groups: dict[RemarkCode, list[Remark]] = {}
+    for remark in sorted(latest.remarks if latest else (), key=lambda one: not one.is_refusal):
+        groups.setdefault(remark.code, []).append(remark)
+    is_running = latest is not None and latest.state is ImportState.RUNNING
+    view = View(
+        "staff/import.html",
+        latest=latest,
+        is_running=is_running,
+        groups=groups,
+        reasons=REASONS,
+        currency=latest.currency if latest else await usual_currency(visit),
+        currencies=[(code, code) for code in sorted(MINOR_DIGITS)],
+        bytes_max=FILE_BYTES_MAX,
+    )
+    if not is_running or visit.refusal is not None:
+        return view
+    response = view.response(visit, 200)
+    response.headers["Refresh"] = str(_REFRESH_S)
+    return response
+
+
+async def upload(visit: Visit) -> None:
+    if not visit.uploads:
+        raise Refusal("invalid_file")
+    parameters = {"currency": visit.text("currency"), "dry_run": "true" if visit.text("dry_run") else ""}
+    headers = {"Content-Type": "text/csv"}
+    await visit.orders.send("POST", "/v1/imports", visit.uploads[0], parameters=parameters, headers=headers)
+
+
+async def start(visit: Visit) -> None:
+    await visit.orders.send("POST", f"/v1/imports/{visit.number('number')}/start")
+
+
+async def stop(visit: Visit) -> None:
+    await visit.orders.send("POST", f"/v1/imports/{visit.number('number')}/stop")
+
+
+async def read_remarks(visit: Visit) -> web.Response:
+    reply = await visit.orders.send("GET", f"/v1/imports/{visit.part('id')}/remarks")
+    return _download(reply.body, "import-report.csv")
+
+
+async def read_export(visit: Visit) -> web.Response:
+    reply = await visit.orders.send("GET", "/v1/catalogue/export", parameters={"shop_url": visit.origin})
+    return _download(reply.body, "products.csv")
+
+
+def _download(content: bytes, name: str) -> web.Response:
+    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
+    return web.Response(body=content, content_type="text/csv", charset="utf-8", headers=headers)
+
+
+_ACTIONS: Final = {"import": upload, "start": start, "stop": stop}
+PAGES: Final = [
+    Page("/staff/import", show_import, Who.STAFF, _ACTIONS, upload_bytes_max=FILE_BYTES_MAX),
+    Page("/staff/import/{id:[0-9]{1,16}}/report.csv", read_remarks, Who.STAFF),
+    Page("/staff/export", read_export, Who.STAFF),
+]

@@ -1,0 +1,132 @@
+"""`python -m services import` and `export`: the catalogue as a CSV file, with the access key of the order service."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import aclosing, closing
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+import kvstore
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.imports import REASONS, Counts, Remark
+from services.orders.catalogue.records import PRODUCTS, decode_product, picture_file_key
+from services.orders.catalogue.resizing import SIDES
+from services.orders.catalogue.transfer.export import export
+from services.orders.catalogue.transfer.importer import Importer, Report, open_file
+from services.orders.catalogue.transfer.picture_sources import file_name, picture_sources
+from services.orders.prices.records import TABLES_KEY, decode_tables
+from services.shared.events.sending import Networks
+from services.shared.store.ids import now_ms
+
+_ROWS_PER_LINE: Final = 5000  # of progress, if the output is no terminal
+
+
+async def run_import(
+    endpoints: str,
+    path: Path,
+    *,
+    currency: str,
+    encoding: str,
+    pictures: Path | None,
+    picture_networks: Networks,
+    is_dry_run: bool,
+    as_json: bool,
+) -> Counts:
+    """Import a file, and print each remark as soon as it is known. Raises `KvError`, `Problem`, `OSError`, and
+    `ValueError` if the currency does not exist."""
+    report, began_ms, console = Report(), now_ms(), Console(stderr=True)
+    columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    async with kvstore.connect(endpoints) as store, picture_sources(pictures, picture_networks) as sources:
+        currency = currency.upper() or await _usual_currency(store)
+        if currency not in MINOR_DIGITS:
+            raise ValueError(f"There is no currency {currency}. Give three letters, such as EUR")
+        with path.open("rb") as content:
+            file = await open_file(content, currency, began_ms, encoding)
+        kind = "Shopify" if file.header.is_shopify else "WooCommerce"
+        print(f"{path}: {file.rows} rows in the columns of {kind}, {file.encoding}, prices in {currency}", file=sys.stderr)
+        importer = Importer(store, sources, None, began_ms, is_dry_run=is_dry_run)
+        bar = Progress(*columns, console=console, transient=True, redirect_stdout=sys.stdout.isatty())
+        try:
+            with closing(file), bar:
+                shown = bar.add_task("", total=file.rows)
+                async with aclosing(importer.batches(file)) as batches:
+                    async for batch in batches:
+                        before, report = report.counts.rows_done, report.after(batch)
+                        done = report.counts.rows_done
+                        _print(batch.remarks if as_json else _worth_a_line(batch.remarks, report), as_json)
+                        bar.update(shown, completed=done)
+                        if not console.is_terminal and done // _ROWS_PER_LINE > before // _ROWS_PER_LINE:
+                            print(f"{done} of {file.rows} rows are done", file=sys.stderr)
+        finally:  # also after Ctrl-C, or if the store is lost
+            _tell(report, is_dry_run, as_json)
+    return report.counts
+
+
+async def _usual_currency(store: kvstore.Client) -> str:
+    """Return the currency of the shop's shipping, or else that of its oldest product, or else the euro."""
+    tables = await store.get(TABLES_KEY)
+    for rate in decode_tables(tables.value).shipping_rates if tables is not None else ():
+        return rate.currency
+    oldest = (await store.range(prefix=PRODUCTS, limit=1)).records
+    return decode_product(oldest[0].value).currency if oldest else "EUR"
+
+
+def _worth_a_line(remarks: Sequence[Remark], report: Report) -> list[Remark]:
+    """Return all refusals, and the first warnings of each code."""
+    first = set(report.remarks)
+    return [one for one in remarks if one.is_refusal or one in first]
+
+
+def _print(remarks: Sequence[Remark], as_json: bool) -> None:
+    for one in remarks:
+        said = f"row {one.row}: {'refused' if one.is_refusal else 'warning'}: {REASONS[one.code]}"
+        line = f"{said} {one.value}".rstrip() + f" [{one.code}]"
+        print(msgspec.json.encode(one).decode() if as_json else line, flush=True)
+
+
+def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
+    counts = report.counts
+    if as_json:
+        print(msgspec.json.encode(counts).decode(), flush=True)
+        return
+    warned = {one.code for one in report.remarks if not one.is_refusal}
+    for code in sorted(warned.intersection(report.more_remarks)):
+        print(f"… and {report.more_remarks[code]} more warnings [{code}]. --json prints all of them")
+    print(
+        f"{counts.rows_done - counts.rows_refused} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
+        f"Refused: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
+        f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged."
+    )
+    if is_dry_run:
+        print("This was a dry run. It has changed nothing, and fetched no picture.")
+    elif counts.rows_done < counts.rows:
+        print("The import broke off. Each imported product is whole. Run the same command again: it doubles nothing.")
+
+
+async def run_export(endpoints: str, path: Path, pictures: Path | None) -> None:
+    """Write the catalogue into a file, and its pictures into a folder. The file gets its name when all is complete.
+    Raises `KvError`, `OSError`."""
+    unfinished, hashes = path.with_name(f"{path.name}.part"), set[str]()
+
+    def name_picture(picture_hash: str) -> str:
+        hashes.add(picture_hash)
+        return file_name(picture_hash, "large")
+
+    if pictures is not None:
+        pictures.mkdir(parents=True, exist_ok=True)
+    async with kvstore.connect(endpoints) as store:
+        with unfinished.open("wb") as file:
+            async for part in export(store, name_picture):
+                file.write(part)
+        for one, size in ((one, size) for one in hashes for size in SIDES):
+            # Staff may have removed the picture since.
+            if pictures is not None and (record := await store.get(picture_file_key(one, size))):
+                (pictures / file_name(one, size)).write_bytes(record.value)
+    unfinished.replace(path)
+    print(f"The catalogue is in {path}." + (f" Its {len(hashes)} pictures are in {pictures}." if pictures else ""))
